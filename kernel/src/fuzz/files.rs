@@ -260,7 +260,9 @@ pub fn procfs(data: &[u8]) {
         write(proc, "spl/kstat/zfs/tank/txgs", data);
         zfs::unwritten_group(proc, "tank");
         write(proc, "spl/kstat/zfs/dbgmsg", data);
-        zfs::rewinds_since_set(proc, "tank/csi", "my:count");
+        let (present, answered) = (8, 7);
+        let counts = zfs::Counts { present, answered };
+        zfs::rewinds_since_set(proc, "tank/csi", "my:count", counts);
         write(proc, "spl/kstat/zfs/tank/objset-0x36", data);
         zfs::active_datasets(proc);
         write(proc, "diskstats", data);

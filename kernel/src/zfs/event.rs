@@ -34,6 +34,8 @@ pub enum PoolEvent {
         dataset: String,
         /// The property's name.
         property: String,
+        /// Its new value.
+        value: String,
     },
     /// This dataset was rolled back to a snapshot, or another process has received a stream into it.
     RolledBack(String),
@@ -183,12 +185,15 @@ impl Listener {
         let operation = text("history_internal_name").unwrap_or_default();
         if operation == "set"
             && let Some(change) = text("history_internal_str")
-            && let Some((property, _)) = change.split_once('=')
+            && let Some((property, value)) = change.split_once('=')
             && property.contains(':')
             && let Some(dataset) = text("history_dsname").filter(|name| !name.contains('@'))
         {
-            let property = property.to_owned();
-            return Some(PoolEvent::UserPropertySet { dataset, property });
+            return Some(PoolEvent::UserPropertySet {
+                dataset,
+                property: property.to_owned(),
+                value: value.to_owned(),
+            });
         }
         if operation == "spa checkpoint" {
             return Some(PoolEvent::Checkpoint);

@@ -71,7 +71,7 @@ pub use keys::{Encryption, KeyUser, WrappingKey};
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};
 pub use progress::{ZvolThreads, unwritten_group};
 pub use records::{Record, Records, ZVOL_DATA};
-pub use rewinds::{Rewinds, rewinds_since_set};
+pub use rewinds::{Counts, Rewinds, rewinds_since_set};
 pub use snapshot::{Destroy, Snapshot, SnapshotAndClones};
 pub use stream::ResumePoint;
 

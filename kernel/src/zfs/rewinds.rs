@@ -17,11 +17,21 @@ pub struct Rewinds {
     pub of_datasets: BTreeSet<String>,
 }
 
-/// What this kernel has taken back in the pool of a dataset since a property of that dataset was last set. Nothing if the log cannot be read.
-pub fn rewinds_since_set(proc: &Path, dataset: &str, property: &str) -> Rewinds {
+/// Values of a property that only rises.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Counts {
+    /// The one that it has now.
+    pub present: u64,
+    /// Setting a higher one does not hide the rollbacks before that.
+    pub answered: u64,
+}
+
+/// What this kernel has taken back in the pool of a dataset since a counter, which is a property of that dataset, was last set. Nothing if
+/// the log cannot be read.
+pub fn rewinds_since_set(proc: &Path, dataset: &str, property: &str, counts: Counts) -> Rewinds {
     let read = || {
         let log = File::open(proc.join("spl/kstat/zfs/dbgmsg"))?;
-        search(BufReader::new(log), dataset, property)
+        search(BufReader::new(log), dataset, property, counts)
     };
     // A read fails if ZFS drops the messages that are being read.
     read().or_else(|_| read()).unwrap_or_default()
@@ -38,11 +48,12 @@ struct Import {
     has_written: bool,
 }
 
-fn search(log: impl BufRead, dataset: &str, property: &str) -> io::Result<Rewinds> {
+fn search(log: impl BufRead, dataset: &str, property: &str, counts: Counts) -> io::Result<Rewinds> {
     let pool = dataset.split('/').next().unwrap_or(dataset);
     let of_pool = format!("spa_load({pool},");
     let mut import = Import::default();
     let mut found = Rewinds::default();
+    let mut last_count: Option<u64> = None;
     for line in log.split(b'\n') {
         let line = line?;
         let line = String::from_utf8_lossy(&line);
@@ -51,6 +62,10 @@ fn search(log: impl BufRead, dataset: &str, property: &str) -> io::Result<Rewind
         let words: Vec<&str> = message.splitn(7, ' ').collect();
         match words[..] {
             [call, "importing", name, ref rest @ ..] if name.trim_end_matches(',') == pool => {
+                // If the counter has risen elsewhere, the mounts may be newer than this host's rollbacks.
+                if call == "spa_import:" && last_count.take().is_some_and(|n| n < counts.present) {
+                    found.of_datasets.clear();
+                }
                 let is_recovery = call == "spa_import:" && !rest.is_empty();
                 import = Import {
                     may_rewind: is_recovery,
@@ -67,7 +82,11 @@ fn search(log: impl BufRead, dataset: &str, property: &str) -> io::Result<Rewind
             ["txg", _, "set", name, _, _, change]
                 if name == dataset && change.split('=').next() == Some(property) =>
             {
-                found = Rewinds::default()
+                found.of_pool = false;
+                last_count = change.rsplit('=').next().and_then(|n| n.parse().ok());
+                if last_count.is_none_or(|count| count <= counts.answered) {
+                    found.of_datasets.clear();
+                }
             }
             // A rollback swaps the dataset with a temporary clone. A name can have spaces, but no `%` of its own.
             ["txg", _, "clone", "swap", ..] => {
@@ -100,16 +119,18 @@ mod tests {
     const LOADED: &str = "spa_load(tank, config trusted): LOADED";
     const OPEN: &str = "txg 93 open pool version 5000; software version zfs-2.3.9";
     const SET: &str = "txg 95 set tank/csi (id 54) my:count=7";
+    const ROLLBACK: &str = "txg 96 clone swap tank/disk/%rollback (id 61) parent=disk";
 
     fn finds(dataset: &str, messages: &[&str]) -> bool {
-        rewinds(dataset, messages).of_pool
+        rewinds(dataset, messages, 7, u64::MAX).of_pool
     }
 
-    fn rewinds(dataset: &str, messages: &[&str]) -> Rewinds {
+    fn rewinds(dataset: &str, messages: &[&str], present: u64, answered: u64) -> Rewinds {
         let lines = messages
             .iter()
             .map(|message| format!("1798800000   ffff8e0 spa.c:1:f(): {message}\n"));
-        search(lines.collect::<String>().as_bytes(), dataset, "my:count").unwrap()
+        let (log, counts) = (String::from_iter(lines), Counts { present, answered });
+        search(log.as_bytes(), dataset, "my:count", counts).unwrap()
     }
 
     #[test]
@@ -130,9 +151,28 @@ mod tests {
             "txg 97 clone swap tank/received/%recv (id 62) parent=received",
             "txg 98 clone swap tank2/other/%rollback (id 63) parent=other",
         ];
-        let found = rewinds("tank/csi", &messages);
+        let found = rewinds("tank/csi", &messages, 7, u64::MAX);
         assert_eq!(Vec::from_iter(found.of_datasets), ["tank/my disk"]);
         assert!(!found.of_pool);
+    }
+
+    fn finds_rollback(messages: &[&str], present: u64, answered: u64) -> bool {
+        let found = rewinds("tank/csi", messages, present, answered);
+        found.of_datasets.contains("tank/disk")
+    }
+
+    #[test]
+    fn only_a_count_that_was_answered_hides_a_rollback() {
+        assert!(finds_rollback(&[ROLLBACK, SET], 7, 6));
+        assert!(!finds_rollback(&[ROLLBACK, SET], 7, 7));
+    }
+
+    #[test]
+    fn a_rollback_does_not_count_after_another_host_has_raised_the_counter() {
+        assert!(!finds_rollback(&[SET, ROLLBACK, PLAIN], 8, 7));
+        assert!(finds_rollback(&[SET, ROLLBACK, PLAIN], 7, 7));
+        assert!(finds_rollback(&[SET, ROLLBACK, LOOK], 8, 7));
+        assert!(finds_rollback(&[SET, PLAIN, ROLLBACK, PLAIN], 8, 7));
     }
 
     #[test]

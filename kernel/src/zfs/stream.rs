@@ -127,10 +127,13 @@ impl Zfs {
             _ => SysError::io("read", snapshot.as_ref(), &e).into(),
         })?;
         self.own_receives.add(snapshot);
-        let Err(code) = self.libraries.receive(&name, &begin, stream)? else {
+        let received = self.libraries.receive(&name, &begin, stream);
+        if !matches!(received, Ok(Ok(()))) {
+            self.own_receives.remove(snapshot);
+        }
+        let Err(code) = received? else {
             return Ok(());
         };
-        self.own_receives.remove(snapshot);
         let diverged = |detail| Error::diverged(dataset, detail);
         Err(match code {
             libc::ENOENT => self.not_found_or(

@@ -1,6 +1,6 @@
 //! The agent's entry point: checks the configuration, builds the event loop, and runs it until it is asked to stop.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use super::metrics::{CacheModes, Pools, SharedThreads};
 use super::movable_pools::MovablePools;
 use super::port_hold::PortHolds;
 use super::queue::Queue;
+use super::rechecks::Rechecks;
 use super::report_schedule::ReportSchedule;
 use super::{AgentLoop, controller_range};
 use crate::agent::access::{self, KeyServer};
@@ -295,7 +296,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             collected_pools: CollectedPools::default(),
             port_holds: PortHolds::default(),
             next_key_try: None,
-            rechecked_pools: HashSet::new(),
+            rechecks: Rechecks::default(),
             sampler: None,
             await_pools: self.config.await_pools,
             parallel,
@@ -318,6 +319,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             .map(|reporter| Sampler::start(agent.reconciler.clone(), reporter));
         loop {
             agent.update_readiness();
+            agent.advance_rechecks();
             agent
                 .late_volumes
                 .send_replace(agent.port_holds.awaited_count());

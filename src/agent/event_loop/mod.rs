@@ -12,11 +12,11 @@ mod port_hold;
 mod ports;
 mod queue;
 mod readiness;
+mod rechecks;
 mod report_schedule;
 mod start;
 mod tracker;
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +32,7 @@ use self::metrics::{CacheModes, count_cache_modes};
 use self::movable_pools::{MovablePools, PoolOutcome};
 use self::port_hold::{PortHold, PortHolds};
 use self::queue::Queue;
+use self::rechecks::Rechecks;
 use self::report_schedule::ReportSchedule;
 use crate::agent::host::Host;
 use crate::agent::host::dataset::pool_of;
@@ -79,8 +80,7 @@ struct AgentLoop<S, H> {
     port_holds: PortHolds,
     /// When to retry the volumes whose key is missing.
     next_key_try: Option<Instant>,
-    /// The pools whose datasets were read since this agent has started, or has last missed events.
-    rechecked_pools: HashSet<String>,
+    rechecks: Rechecks,
     /// Samples the nodes' connections; `None` unless connection reporting is enabled.
     sampler: Option<Sampler>,
     /// How long start-up holds the ports for volumes that it cannot export yet, if other volumes wait for these ports.
@@ -202,7 +202,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             }
             // These come in bursts, so the work waits for the report.
             HostEvent::Missed => {
-                self.rechecked_pools.clear();
+                self.rechecks.note_gap();
                 self.reconciler.progress.request_check();
                 self.report_within(report_schedule::SOON);
             }
@@ -214,6 +214,10 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             HostEvent::AccessGaps if self.are_gaps_reported() => {}
             HostEvent::Access | HostEvent::AccessGaps | HostEvent::Progress => {
                 self.report_within(report_schedule::SOON)
+            }
+            HostEvent::Counted { pool, count } => {
+                self.reconciler.progress.note_heard(pool, *count);
+                self.report_within(report_schedule::PERIOD);
             }
             HostEvent::Datasets => self.report_within(report_schedule::PERIOD),
             HostEvent::Shares => self.volumes.reconcile_where(|volume| !volume.is_zvol()),
@@ -268,29 +272,6 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             return true;
         }
         false
-    }
-
-    /// Reads the datasets in use once after each gap in the events, because `sync` may have changed. A pool that hangs is left for later.
-    fn recheck_pools(&mut self, usable: &[String]) {
-        let new = Vec::from_iter(
-            usable
-                .iter()
-                .filter(|pool| self.rechecked_pools.insert((*pool).clone())),
-        );
-        if new.is_empty() {
-            return;
-        }
-        let reconciler = &self.reconciler;
-        let is_in_use = |volume: &Volume| {
-            volume.spec.owner_node == reconciler.site.node
-                && new.contains(&&volume.spec.pool)
-                && volume.is_zvol()
-                && !volume.status.published_initiators.is_empty()
-        };
-        for volume in self.volumes.all().filter(|volume| is_in_use(volume)) {
-            reconciler.note_sync_relaxed(volume);
-        }
-        self.volumes.reconcile_where(is_in_use);
     }
 
     /// Handles the side effects of one object's reconcile.
@@ -358,7 +339,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 return;
             }
         };
-        self.recheck_pools(&usable);
+        self.begin_rechecks(&usable);
         if self.reconciler.trash.begin_round(&usable) {
             let reconciler = self.reconciler.clone();
             let pools = usable.clone();

@@ -181,10 +181,15 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
             .map(|(name, _)| name.clone())
             .collect();
         for name in names {
-            if let Some(tracker) = self.trackers.get_mut(&name) {
-                let next = tracker.request();
-                self.schedule(&name, next);
-            }
+            self.reconcile(&name);
+        }
+    }
+
+    /// Reconciles an object, if it is known.
+    pub(crate) fn reconcile(&mut self, name: &str) {
+        if let Some(tracker) = self.trackers.get_mut(name) {
+            let next = tracker.request();
+            self.schedule(name, next);
         }
     }
 

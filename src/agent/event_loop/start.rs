@@ -64,6 +64,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
         prepared.retain(|prepared| !prepared.volume.is_incoming());
         for prepared in prepared {
+            if prepared.was_read {
+                self.rechecks.leave_out(&prepared.volume);
+            }
             self.volumes.add_listed(&prepared.volume, prepared.versions);
         }
         let limit = Instant::now() + FIRST_RECONCILES_LIMIT;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use zvolt_kernel::zfs::Rewinds;
+use zvolt_kernel::zfs::{Counts, Rewinds};
 
 use super::failure::Failure;
 use super::nfs::SharedVolume;
@@ -55,7 +55,7 @@ pub trait Continuity {
     /// Writes that counter, and waits without a limit until it is on disk. Fails instead if the pool is seen to hang.
     fn write_progress(&self, pool: &str, count: u64) -> Result<(), Failure>;
     /// What this host is known to have taken back in the pool since that counter was last written.
-    fn rewinds(&self, pool: &str) -> Rewinds;
+    fn rewinds(&self, pool: &str, counts: Counts) -> Rewinds;
     /// Waits for the replay of a dataset's log. If that has failed, returns whether one of these admissions was already there when this
     /// was first asked. They are named as in the record of ended ones.
     fn predates_failed_replay(

@@ -33,6 +33,13 @@ pub enum HostEvent {
     Missed,
     /// The counter of a pool's progress has risen.
     Progress,
+    /// ZFS' own event of such a rise. All earlier events were delivered, or reported as missed.
+    Counted {
+        /// The pool's name.
+        pool: String,
+        /// The counter's new value.
+        count: u64,
+    },
     /// The NFS server, or a mount that it serves, needs to be repaired by a reconcile.
     Shares,
     /// The keys of a pool were loaded or changed, or have failed.

@@ -8,6 +8,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use zvolt_kernel::zfs::Counts;
+
 use super::{DEADLINE, Reconciler};
 use crate::agent::host::Host;
 use crate::agent::host::continuity::{FenceRecord, LogDevices};
@@ -32,6 +34,8 @@ pub(crate) struct Progress {
     pools: Mutex<HashMap<u64, Known>>,
     /// A pool is locked while it is compared with the store.
     locks: PoolLocks,
+    /// A pool is locked here while its counter is written, so that the counts reach the disk in their order.
+    writes: PoolLocks,
 }
 
 #[derive(Debug, Default)]
@@ -40,6 +44,10 @@ struct Known {
     name: String,
     /// Whether the pool was compared with the store since it was imported.
     is_checked: bool,
+    /// How often a check was requested.
+    requests: u64,
+    /// The rollbacks before this count were answered.
+    answered: Option<u64>,
     /// The next count is above this one. Neither the pool nor the store is known to have had a higher one.
     highest: u64,
     /// The last count that this agent has brought to disk.
@@ -52,18 +60,17 @@ struct Known {
 }
 
 impl Known {
-    /// The next count, if it is time to write it.
-    fn begin_rise(&mut self, written_bytes: u64, now: Instant) -> Option<u64> {
+    /// Returns whether it is time to write the next count.
+    fn begin_rise(&mut self, written_bytes: u64, now: Instant) -> bool {
         let is_due = self.last_rise.is_none_or(|(at, bytes)| {
             now >= at + RISE_PAUSE && written_bytes.abs_diff(bytes) >= RISE_BYTES
         });
         if !is_due || self.is_rising || !self.is_checked {
-            return None;
+            return false;
         }
         self.is_rising = true;
         self.last_rise = Some((now, written_bytes));
-        self.highest = self.highest.saturating_add(1);
-        Some(self.highest)
+        true
     }
 }
 
@@ -76,6 +83,7 @@ impl Progress {
     pub(crate) fn request_check(&self) {
         for known in self.pools.locked().values_mut() {
             known.is_checked = false;
+            known.requests += 1;
             known.last_rise = None;
         }
     }
@@ -85,6 +93,15 @@ impl Progress {
         for known in self.pools.locked().values_mut() {
             if only.is_none_or(|pool| pool == known.name) {
                 known.last_rise = None;
+            }
+        }
+    }
+
+    /// Notes that the events up to the write of this count were handled. After a gap in them, only a check can say that.
+    pub(crate) fn note_heard(&self, pool: &str, count: u64) {
+        for known in self.pools.locked().values_mut() {
+            if known.name == pool && known.is_checked {
+                known.answered = Some(count).max(known.answered);
             }
         }
     }
@@ -125,30 +142,54 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         if is_checked() {
             return Ok(());
         }
+        let (requests, answered) = self
+            .progress
+            .with(guid, |known| (known.requests, known.answered));
         // The store comes first, because the counter may rise in between.
         let stored = self.stored_progress(guid)?;
         let found = self.host.read_progress(pool)?;
-        let highest = stored.count.max(found.unwrap_or_default());
-        let highest = highest.saturating_add(JUMP);
+        let jumped = stored.count.max(found.unwrap_or_default());
+        let jumped = jumped.saturating_add(JUMP);
         // Without a counter, an older release may have admitted nodes since.
-        let rewinds = found.map(|_| self.host.rewinds(pool)).unwrap_or_default();
+        let counts = found.map(|present| Counts {
+            present,
+            answered: answered.unwrap_or(u64::MAX),
+        });
+        let rewinds = counts.map(|counts| self.host.rewinds(pool, counts));
+        let rewinds = rewinds.unwrap_or_default();
+        let mut written = None;
         if let Some(cause) = self.find_loss(pool, found, &stored, rewinds.of_pool)? {
             tracing::warn!("{cause}: the mounts of its volumes are ended");
             self.declare_pool_stale(pool, guid, &cause)?;
             // This removes the evidence, so it comes last.
-            self.host.write_progress(pool, highest)?;
-        } else if self.declare_rolled_back(guid, &rewinds.of_datasets)?
-            && let Err(error) = self.host.write_progress(pool, highest)
-        {
-            // The pool's other volumes must not wait for this.
-            tracing::debug!(%error, pool, "the progress of the pool is written with the next report");
+            written = Some(self.write_next_count(pool, guid, jumped)?);
+        } else if self.declare_rolled_back(guid, &rewinds.of_datasets)? {
+            written = self.try_next_count(pool, guid, jumped);
         }
         self.progress.with(guid, |known| {
             pool.clone_into(&mut known.name);
-            known.highest = known.highest.max(highest);
-            known.is_checked = true;
+            known.highest = known.highest.max(jumped);
+            known.is_checked = known.requests == requests;
+            known.answered = written.filter(|_| known.is_checked).or(found);
         });
         Ok(())
+    }
+
+    /// Writes a count that is above all earlier ones, and at least `lowest`. Returns it when it is on disk.
+    fn write_next_count(&self, pool: &str, guid: u64, lowest: u64) -> Result<u64, Failure> {
+        let lock = self.progress.writes.lock(pool, clock::now() + DEADLINE);
+        let _lock = lock.map_err(|_| does_not_finish(pool))?;
+        let count = self.progress.with(guid, |known| {
+            known.highest = lowest.max(known.highest.saturating_add(1));
+            known.highest
+        });
+        self.host.write_progress(pool, count).map(|()| count)
+    }
+
+    /// The same where a failure does no harm.
+    fn try_next_count(&self, pool: &str, guid: u64, lowest: u64) -> Option<u64> {
+        let written = self.write_next_count(pool, guid, lowest);
+        written.inspect_err(|error| tracing::debug!(%error, pool, "the progress of the pool is written with the next report")).ok()
     }
 
     /// Other hosts' entries do not count. A host that has lost a pool without noticing would take them for a rewind.
@@ -215,9 +256,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             self.record_stale_mounts(&volume, cause);
             let deadline = clock::now() + DEADLINE;
             if self.host.await_ended(&volume.dataset(), deadline) != FenceRecord::Written {
-                return Err(Failure::kernel(format!(
-                    "pool {pool} is full or does not finish its writes: see zpool status {pool}"
-                )));
+                return Err(does_not_finish(pool));
             }
         }
         Ok(())
@@ -239,14 +278,11 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         self.check_progress(pool, guid)?;
         let activity = self.host.activity(pool)?;
         let count = self.progress.with(guid, |known| known.written);
-        if let Some(next) = self.progress.with(guid, |known| {
-            known.begin_rise(activity.written, clock::now())
-        }) {
+        let begin = |known: &mut Known| known.begin_rise(activity.written, clock::now());
+        if self.progress.with(guid, begin) {
             let this = self.clone();
             let pool = pool.to_owned();
-            if let Err(error) =
-                threads::spawn("pool-progress", move || this.rise(&pool, guid, next))
-            {
+            if let Err(error) = threads::spawn("pool-progress", move || this.rise(&pool, guid)) {
                 self.progress.with(guid, |known| known.is_rising = false);
                 return Err(Failure::kernel(error));
             }
@@ -259,22 +295,25 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         })
     }
 
-    fn rise(&self, pool: &str, guid: u64, count: u64) {
+    fn rise(&self, pool: &str, guid: u64) {
         let entered = self.pool_gates.enter(pool);
-        let outcome = entered
+        let written = entered
             .as_ref()
-            .map(|_| self.host.write_progress(pool, count));
-        if let Some(Err(error)) = &outcome {
-            tracing::debug!(%error, pool, "the progress of the pool is written with the next report");
-        }
+            .and_then(|_| self.try_next_count(pool, guid, 0));
         self.progress.with(guid, |known| {
             known.is_rising = false;
-            match outcome {
-                Some(Ok(())) => known.written = count,
-                _ => known.last_rise = None,
+            match written {
+                Some(count) => known.written = count,
+                None => known.last_rise = None,
             }
         });
     }
+}
+
+fn does_not_finish(pool: &str) -> Failure {
+    Failure::kernel(format!(
+        "pool {pool} is full or does not finish its writes: see zpool status {pool}"
+    ))
 }
 
 #[cfg(test)]
@@ -288,16 +327,15 @@ mod tests {
             is_checked: true,
             ..Known::default()
         };
-        assert_eq!(known.begin_rise(0, start), Some(1));
-        assert_eq!(
-            known.begin_rise(RISE_BYTES, start + RISE_PAUSE),
-            None,
+        assert!(known.begin_rise(0, start));
+        assert!(
+            !known.begin_rise(RISE_BYTES, start + RISE_PAUSE),
             "the pool hangs"
         );
         known.is_rising = false;
-        assert_eq!(known.begin_rise(1 << 20, start + 100 * RISE_PAUSE), None);
-        assert_eq!(known.begin_rise(RISE_BYTES, start), None);
-        assert_eq!(known.begin_rise(RISE_BYTES, start + RISE_PAUSE), Some(2));
+        assert!(!known.begin_rise(1 << 20, start + 100 * RISE_PAUSE));
+        assert!(!known.begin_rise(RISE_BYTES, start));
+        assert!(known.begin_rise(RISE_BYTES, start + RISE_PAUSE));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! A pool, a zvol or the store goes back in time (rules 4 and 14).
 
+use std::thread;
+
 use super::sim::agent::SimAgent;
 use super::write_caches::{
     admission, current, exported, give_to, published, start_again, start_with_a_kill,
@@ -341,4 +343,66 @@ fn a_reader_does_not_get_the_namespace_of_stale_mounts_again() {
     agent.reconcile::<Volume>("v");
     assert_ne!(admission(&agent).nsid, old.nsid);
     assert!(current(&agent).condition(LOST_CONDITION).is_none());
+}
+
+/// Begins a rise of the counter, and calls `act` before the pool has written it. Returns when the rise has ended.
+fn during_a_rise<T>(agent: &SimAgent, act: impl FnOnce() -> T) -> T {
+    agent.host.continuity.lock().unwrap().progress = Some(5);
+    agent.reconciler.progress.request_check();
+    let disk = agent.host.continuity.lock().unwrap().disk.clone();
+    let slow = disk.lock().unwrap();
+    agent.reconciler.observe_progress(&[PoolStatus {
+        name: "tank".into(),
+        guid: "77".into(),
+        health: "ONLINE".into(),
+        tenure: 1,
+        ..PoolStatus::default()
+    }]);
+    let outcome = act();
+    drop(slow);
+    while Arc::strong_count(&agent.reconciler) > 1 {
+        thread::yield_now();
+    }
+    outcome
+}
+
+#[test]
+fn the_answer_to_a_rollback_does_not_lower_a_counter_that_is_rising() {
+    let agent = published_for(false);
+    let check = during_a_rise(&agent, || {
+        roll_back(&agent);
+        agent.reconciler.progress.request_check();
+        let reconciler = agent.reconciler.clone();
+        let check = thread::spawn(move || reconciler.check_progress("tank", 77));
+        while current(&agent).condition(STALE_CONDITION).is_none() && !check.is_finished() {
+            thread::yield_now();
+        }
+        check
+    });
+    check.join().unwrap().unwrap();
+    let disk = agent.host.continuity.lock().unwrap().disk.clone();
+    let counts = disk.lock().unwrap();
+    assert!(counts.len() == 2 && counts[0] < counts[1], "{counts:?}");
+}
+
+#[test]
+fn rule_14_a_rise_hides_a_rollback_only_if_no_event_before_it_was_dropped() {
+    for is_heard_after_the_gap in [false, true] {
+        let agent = published_for(false);
+        let (old, progress) = (admission(&agent), &agent.reconciler.progress);
+        during_a_rise(&agent, || roll_back(&agent));
+        if is_heard_after_the_gap {
+            progress.request_check();
+        }
+        progress.note_heard("tank", 6 + JUMP);
+        let check = || {
+            progress.request_check();
+            agent.reconciler.check_progress("tank", 77).unwrap();
+            agent.reconcile::<Volume>("v");
+            admission(&agent)
+        };
+        let new = check();
+        assert_eq!(new.nsid != old.nsid, is_heard_after_the_gap);
+        assert_eq!(check(), new, "a rollback is found only once");
+    }
 }

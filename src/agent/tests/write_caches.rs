@@ -334,3 +334,15 @@ fn rule_14_a_sync_that_was_changed_by_hand_is_set_back() {
     assert_eq!(property(&agent, "sync").as_deref(), Some("always"));
     assert_eq!(property(&agent, &property_name(WRITE_CACHE)), None);
 }
+
+#[test]
+fn rule_14_sync_is_set_back_if_it_was_changed_before_the_exports_are_built() {
+    let mut agent = published("", AttachMode::Pooled);
+    agent.host.reboot();
+    let mut world = agent.host.world.lock().unwrap();
+    let properties = &mut world.zvols.get_mut(ZVOL).unwrap().properties;
+    properties.insert("sync".into(), "standard".into());
+    drop(world);
+    start_again(&mut agent);
+    assert_eq!(property(&agent, "sync").as_deref(), Some("always"));
+}

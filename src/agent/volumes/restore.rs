@@ -19,6 +19,7 @@ use crate::agent::reconcile::steps::VolumeAct;
 use crate::agent::reconcile::{DEADLINE, Reconciler, operation};
 use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::{Volume, reason};
+use crate::model::write_cache::CacheMode;
 use crate::ops::Locked as _;
 use crate::ops::clock;
 use crate::ops::{self, Step as _};
@@ -136,6 +137,8 @@ pub(crate) struct PreparedVolume {
     pub(crate) is_awaited: bool,
     /// Whether its key must be loaded first.
     pub(crate) is_locked: bool,
+    /// Whether its zvol was read, so that a change of `sync` has been noticed.
+    pub(crate) was_read: bool,
 }
 
 /// An export that was built and is not linked to a port yet.
@@ -173,6 +176,10 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         };
         if prepared.build.is_empty() && prepared.links.is_empty() {
             return Ok(None);
+        }
+        let dataset = seen.storage.and_then(|storage| storage.dataset);
+        if dataset.is_none_or(|dataset| dataset.cache != CacheMode::WriteThrough) {
+            reconciler.note_sync_relaxed(volume);
         }
         self.operation
             .switch_to(operation::CONVERGE, &reconciler.journal);
@@ -251,6 +258,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let lacks_key = |f: &Failure| f.reason == reason::KEY_NOT_LOADED && volume.is_encrypted();
         PreparedVolume {
             is_locked: matches!(&links, Err(ReconcileError::Failure(f)) if lacks_key(f)),
+            was_read: matches!(links, Ok(Some(_))),
             is_awaited: is_temporary && !volume.namespaces().is_empty(),
             volume,
             versions: pass.versions,

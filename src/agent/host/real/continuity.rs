@@ -4,7 +4,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::zfs::{self, Rewinds, Vdev};
+use zvolt_kernel::zfs::{self, Counts, Rewinds, Vdev};
 
 use super::KernelHost;
 use super::nfs::{RUN, check_clients};
@@ -19,7 +19,7 @@ use crate::model::names;
 use crate::ops::Locked as _;
 
 /// The user property with the counter, without its prefix.
-const PROGRESS: &str = "progress";
+pub(super) const PROGRESS: &str = "progress";
 /// How long ZFS may take to describe a pool's devices.
 const ACTIVITY_LIMIT: Duration = Duration::from_secs(5);
 /// How long a write of the counter waits for the transaction group before it, and how often it looks.
@@ -50,11 +50,12 @@ impl Continuity for KernelHost {
         Ok(())
     }
 
-    fn rewinds(&self, pool: &str) -> Rewinds {
+    fn rewinds(&self, pool: &str, counts: Counts) -> Rewinds {
         zfs::rewinds_since_set(
             Path::new("/proc"),
             &names::container(pool),
             &property_name(PROGRESS),
+            counts,
         )
     }
 

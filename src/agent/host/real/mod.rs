@@ -20,6 +20,7 @@ use zvolt_kernel::attr;
 use zvolt_kernel::net::{self, Connection, OwnAddress};
 use zvolt_kernel::zfs::{Error as ZfsError, FlushDefect, PoolEvent, Zfs};
 
+use self::continuity::PROGRESS;
 use self::keys::KeyJobs;
 use self::nfs::RUN;
 use self::nfs::server::KernelServer;
@@ -31,11 +32,13 @@ use self::zfs::failed_replays::FailedReplays;
 use self::zfs::zvols;
 use super::access::Access;
 use super::config::{AgentConfig, Roots};
+use super::dataset::pool_of;
 use super::failure::Failure;
 use super::locks::PoolLocks;
 use super::machine::{HostEvent, HostEventSender, Machine};
 use crate::agent::host::aside::ASIDE;
 use crate::agent::host::properties::property_name;
+use crate::model::names;
 use crate::zvols::Zvols;
 
 /// ZFS, nvmet and the block devices of this host.
@@ -76,10 +79,15 @@ fn forward_pool_events(
         match event {
             Ok(PoolEvent::Presence) => host_events.send(HostEvent::Pools),
             Ok(PoolEvent::State) => host_events.send(HostEvent::PoolHealth),
-            Ok(PoolEvent::UserPropertySet { dataset, property })
+            Ok(PoolEvent::UserPropertySet { dataset, property, .. })
                 if property == property_name(ASIDE) =>
             {
                 host_events.send(HostEvent::SetAside(dataset));
+            }
+            Ok(PoolEvent::UserPropertySet { dataset, property, value })
+                if property == property_name(PROGRESS) && dataset == names::container(pool_of(&dataset)) => {
+                let (pool, count) = (pool_of(&dataset).to_owned(), value.parse().unwrap_or_default());
+                host_events.send(HostEvent::Counted { pool, count });
             }
             Ok(PoolEvent::History | PoolEvent::UserPropertySet { .. }) => {
                 host_events.send(HostEvent::Datasets);

@@ -1,8 +1,10 @@
 //! Implements `Continuity` for the simulated host.
 
+use std::mem;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use zvolt_kernel::zfs::Rewinds;
+use zvolt_kernel::zfs::{Counts, Rewinds};
 
 use super::SimHost;
 use crate::agent::host::continuity::{Activity, Continuity, FenceRecord, Replayed};
@@ -12,7 +14,11 @@ use crate::agent::host::failure::Failure;
 pub(crate) struct SimContinuity {
     /// The pool's counter. It can be written only if a test has set it, so that the reports of other tests do not change by themselves.
     pub(crate) progress: Option<u64>,
+    /// The counts that were written. A write waits while a test has this locked.
+    pub(crate) disk: Arc<Mutex<Vec<u64>>>,
     pub(crate) rewinds: Rewinds,
+    /// The datasets that were rolled back earlier, each with the count that was written next.
+    earlier_rollbacks: Vec<(String, u64)>,
     /// The admission that a volume had when the replay of its log failed.
     pub(crate) before_failed_replay: Option<String>,
     pub(crate) activity: Activity,
@@ -31,14 +37,25 @@ impl Continuity for SimHost {
         self.read_progress(pool)?
             .ok_or_else(|| Failure::kernel("no counter is simulated"))?;
         self.record("write progress".into())?;
+        let disk = self.continuity.lock().unwrap().disk.clone();
+        disk.lock().unwrap().push(count);
         let mut continuity = self.continuity.lock().unwrap();
         continuity.progress = Some(count);
-        continuity.rewinds = Rewinds::default();
+        for dataset in mem::take(&mut continuity.rewinds).of_datasets {
+            continuity.earlier_rollbacks.push((dataset, count));
+        }
         Ok(())
     }
 
-    fn rewinds(&self, _pool: &str) -> Rewinds {
-        self.continuity.lock().unwrap().rewinds.clone()
+    fn rewinds(&self, _pool: &str, counts: Counts) -> Rewinds {
+        let continuity = self.continuity.lock().unwrap();
+        let mut rewinds = continuity.rewinds.clone();
+        for (dataset, count) in &continuity.earlier_rollbacks {
+            if *count > counts.answered {
+                rewinds.of_datasets.insert(dataset.clone());
+            }
+        }
+        rewinds
     }
 
     fn predates_failed_replay(

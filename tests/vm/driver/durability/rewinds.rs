@@ -159,8 +159,13 @@ fn rule_14_a_rollback_and_a_change_of_sync_are_found_although_zfs_drops_their_ev
         other.attach_and_mount("node0");
         // Each property makes an event.
         let flood = "zfs create tank/flood && zfs set $(seq -f test:%g=x 600) tank/flood && zfs destroy tank/flood";
+        // As if the agent had just begun to raise the counter of the pool's progress.
+        let counter = "zfs.csi.randomvariable.co.uk:progress";
+        let rise = format!(
+            "zfs set {counter}=$(( $(zfs get -Ho value {counter} tank/csi) + 1 )) tank/csi"
+        );
         let unheard = format!(
-            "pkill -STOP -x zvolt; zfs set sync=standard tank/csi/block/pvc-relaxed && zfs rollback {dataset}@a && {flood}; \
+            "pkill -STOP -x zvolt; zfs set sync=standard tank/csi/block/pvc-relaxed && zfs rollback {dataset}@a && {flood} && {rise}; \
              status=$?; pkill -CONT -x zvolt; exit $status"
         );
         storage.ok(&unheard).unwrap();

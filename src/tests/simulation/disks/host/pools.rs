@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::zfs::{Error, Rewinds};
+use zvolt_kernel::zfs::{Counts, Error, Rewinds};
 use zvolt_sim_zfs::Change;
 
 use super::DiskHost;
@@ -92,7 +92,7 @@ impl Continuity for SimHost {
     }
 
     /// A simulated pool goes back by its disks, of which its host sees nothing.
-    fn rewinds(&self, _pool: &str) -> Rewinds {
+    fn rewinds(&self, _pool: &str, _counts: Counts) -> Rewinds {
         Rewinds::default()
     }
 
