@@ -7,7 +7,7 @@ use nix::errno::Errno;
 use nix::libc;
 
 use super::ffi::Kind;
-use super::ffi::handle::{Dataset, Handle};
+use super::ffi::handle::{Dataset, Handle, Relatives};
 use super::keys::{CIPHER, Encryption};
 use super::pool::{PoolState, SUSPENDED};
 use super::props::{self, Creation, PropertyList};
@@ -372,15 +372,7 @@ impl Zfs {
         parent: &str,
         read: impl Fn(&Dataset<'_>) -> Result<Option<T>, Error> + Send + 'static,
     ) -> Result<Vec<T>, Error> {
-        let call = "zfs_iter_filesystems";
-        let found = self.with_dataset(call, name::dataset(parent)?, move |open| {
-            let failed = |failure| error::libzfs_failed(call, &open.name(), failure);
-            let children = open.children().map_err(failed)?;
-            children
-                .iter()
-                .filter_map(|child| read(child).transpose())
-                .collect()
-        });
+        let found = self.list(name::dataset(parent)?, Relatives::Children, read);
         match found {
             Err(Error::NotFound { .. }) => match self.not_found(parent) {
                 Error::NotFound { name } if name == parent && name.contains('/') => Ok(Vec::new()),

@@ -2,8 +2,8 @@
 //! same binary runs, and [`Zfs::load`] returns [`Error::NotInstalled`].
 //!
 //! Each pool has its own threads, and each thread its own libzfs handle (`worker`), so a pool that hangs does not delay the others. Calls
-//! time out after a minute, or at the deadline of [`Zfs::with_deadline`]. Where possible, a pool's state is read from `/proc/spl/kstat/zfs`
-//! (`pool`), which takes no ZFS lock. No call is made on the datasets of a suspended pool.
+//! time out after a minute without progress (`listing`), or at the deadline of [`Zfs::with_deadline`]. Where possible, a pool's state is read
+//! from `/proc/spl/kstat/zfs` (`pool`), which takes no ZFS lock. No call is made on the datasets of a suspended pool.
 //!
 //! All pools share one lock in the kernel, `spa_namespace_lock`. Every call takes it for a moment to find its pool. Two operations hold it
 //! for longer:
@@ -33,6 +33,7 @@ mod ffi;
 mod flush_defect;
 mod import;
 mod keys;
+mod listing;
 mod lists;
 mod name;
 mod pool;
@@ -55,7 +56,7 @@ use crate::error::SysError;
 use event::OwnReceives;
 use ffi::Libraries;
 use ffi::handle::Handle;
-use worker::{Lane, ThreadHandle, Workers};
+use worker::{Lane, PendingCall, ThreadHandle, Workers};
 
 pub use active::active_datasets;
 pub use bookmark::Bookmark;
@@ -292,11 +293,20 @@ impl Zfs {
         subject: &str,
         job: impl FnOnce(&ThreadHandle<Handle>) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
+        self.queue(call, subject, job)?.wait(self.deadline())
+    }
+
+    /// The same without waiting.
+    fn queue<T: Send + 'static>(
+        &self,
+        call: &'static str,
+        subject: &str,
+        job: impl FnOnce(&ThreadHandle<Handle>) -> Result<T, Error> + Send + 'static,
+    ) -> Result<PendingCall<T, Handle>, Error> {
         let pool = name::pool(subject);
         pool::refuse_suspended(Path::new(PROC), pool)?;
         let worker = self.workers.of(pool, Lane::Datasets);
-        let pending = worker.submit(format!("{call} {subject}"), job)?;
-        pending.wait(self.deadline())
+        worker.submit(format!("{call} {subject}"), job)
     }
 
     /// The error of a libzfs_core call for which `ENOENT` means that `subject` or its pool is missing.

@@ -8,7 +8,7 @@ use nix::libc;
 
 use super::dataset::{if_found, open_dataset};
 use super::ffi::Refusal;
-use super::ffi::handle::Dataset;
+use super::ffi::handle::{Dataset, Relatives};
 use super::ffi::nvlist::{NvList, NvRef, Value};
 use super::{Error, Properties, Zfs, error, name, props};
 use crate::error::SysError;
@@ -125,12 +125,8 @@ impl Zfs {
     /// The snapshots of a dataset, without those of its children, oldest first. [`Error::NotFound`]
     /// when the dataset does not exist.
     pub fn snapshots(&self, dataset: &str) -> Result<Vec<SnapshotAndClones>, Error> {
-        let call = "zfs_iter_snapshots";
-        let found = self.with_dataset(call, name::dataset(dataset)?, move |open| {
-            let failed = |failure| error::libzfs_failed(call, &open.name(), failure);
-            let snapshots = open.snapshots().map_err(failed)?;
-            snapshots.iter().map(read_properties).collect()
-        });
+        let read = |snapshot: &Dataset<'_>| read_properties(snapshot).map(Some);
+        let found = self.list(name::dataset(dataset)?, Relatives::Snapshots, read);
         let mut snapshots: Vec<SnapshotAndClones> = self.confirm_not_found(dataset, found)?;
         snapshots.sort_by_key(|snapshot| snapshot.createtxg);
         Ok(snapshots)

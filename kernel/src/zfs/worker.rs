@@ -284,11 +284,19 @@ pub(super) struct PendingCall<T, H> {
 impl<T, H: 'static> PendingCall<T, H> {
     /// Waits for the result until `deadline`, and then fails with [`Error::Stuck`]. A call that has not started by then is cancelled.
     pub(super) fn wait(self, deadline: Instant) -> Result<T, Error> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        match self.answered.recv_timeout(left) {
-            Ok(answer) => answer,
-            Err(RecvTimeoutError::Timeout) => self.give_up(),
-            Err(RecvTimeoutError::Disconnected) => Err(panicked()),
+        self.wait_until(|| deadline)
+    }
+
+    /// The same with a deadline that can move. It is asked for again whenever it is reached.
+    pub(super) fn wait_until(self, deadline: impl Fn() -> Instant) -> Result<T, Error> {
+        loop {
+            let left = deadline().saturating_duration_since(Instant::now());
+            match self.answered.recv_timeout(left) {
+                Ok(answer) => return answer,
+                Err(RecvTimeoutError::Timeout) if deadline() > Instant::now() => {}
+                Err(RecvTimeoutError::Timeout) => return self.give_up(),
+                Err(RecvTimeoutError::Disconnected) => return Err(panicked()),
+            }
         }
     }
 
@@ -433,6 +441,19 @@ mod tests {
         std::thread::yield_now();
         drop(end);
         assert_eq!(next.join().unwrap().unwrap(), 1);
+    }
+
+    #[test]
+    fn a_call_is_not_given_up_while_its_deadline_moves() {
+        let (asked, questions) = mpsc::channel();
+        let worker = workers().of("tank", Lane::Datasets);
+        let job = move |_: &_| Ok(questions.iter().take(5).count());
+        let answer = worker.submit("list".to_owned(), job).unwrap();
+        let deadline = || {
+            let _ = asked.send(());
+            Instant::now() + SHORT_TIMEOUT
+        };
+        assert_eq!(answer.wait_until(deadline).unwrap(), 5);
     }
 
     #[test]

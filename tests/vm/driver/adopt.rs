@@ -277,3 +277,19 @@ fn a_node_keeps_its_volume_when_the_pool_gets_another_guid() {
     vm.ok("zpool destroy reguid; rm /var/tmp/reguid.img")
         .unwrap();
 }
+
+#[test]
+fn slow_a_pool_does_not_count_as_hung_while_a_listing_goes_on() {
+    let fleet = Fleet::fresh();
+    let vm = fleet.storage.vm();
+    let create = "zfs create -o volmode=none -o mountpoint=none tank/many && \
+         seq 35 | xargs -P 8 -I N zfs create -s -V 1M tank/many/N";
+    vm.ok(create).unwrap();
+    // Each dataset then takes two seconds.
+    let slow = "strace -f -o /dev/null -P /dev/zfs -e trace=ioctl -e inject=ioctl:delay_exit=2s";
+    let adopt = format!("zvolt adopt --node-id storage0 --store {STORE} -o json tank");
+    let output = vm.run(&format!("{slow} {adopt}")).unwrap();
+    vm.ok("zfs destroy -r tank/many").unwrap();
+    assert_eq!((states(&output), output.status), (vec![], 0));
+    fleet.assert_clean();
+}

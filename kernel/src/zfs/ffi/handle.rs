@@ -194,33 +194,26 @@ impl<'h> Dataset<'h> {
         self.handle.outcome(code)
     }
 
-    /// The filesystems and volumes directly below this dataset.
-    pub(in crate::zfs) fn children(&self) -> Result<Vec<Dataset<'h>>, Failure> {
-        let zfs = &self.handle.libraries.zfs;
-        self.walk(|walk| {
-            // SAFETY: the handle is live; `visit` gets the pointer back as it is, during this call only.
-            unsafe { (zfs.zfs_iter_filesystems)(self.raw.as_ptr(), visit, walk) }
-        })
-    }
-
-    /// The snapshots of this dataset, in no particular order.
-    pub(in crate::zfs) fn snapshots(&self) -> Result<Vec<Dataset<'h>>, Failure> {
-        let zfs = &self.handle.libraries.zfs;
-        self.walk(|walk| {
-            // The arguments of 0 mean full handles, and snapshots of any age.
-            // SAFETY: the handle is live; `visit` gets the pointer back as it is, during this call only.
-            unsafe { (zfs.zfs_iter_snapshots)(self.raw.as_ptr(), 0, visit, walk, 0, 0) }
-        })
-    }
-
-    /// Runs a libzfs iterator, and collects the datasets that it passes to `visit`.
-    fn walk(&self, each: impl FnOnce(*mut c_void) -> c_int) -> Result<Vec<Dataset<'h>>, Failure> {
+    /// The children or the snapshots of this dataset, in no particular order. `goes_on` is asked after each, and can make the call fail.
+    pub(in crate::zfs) fn relatives(
+        &self,
+        relatives: Relatives,
+        goes_on: &dyn Fn() -> bool,
+    ) -> Result<Vec<Dataset<'h>>, Failure> {
+        let (zfs, raw) = (&self.handle.libraries.zfs, self.raw.as_ptr());
         let mut walk = Walk {
             handle: self.handle,
             found: Vec::new(),
+            goes_on,
         };
-        let walk_ptr: *mut Walk<'h> = &raw mut walk;
-        let code = each(walk_ptr.cast());
+        let data = (&raw mut walk).cast();
+        let code = match relatives {
+            // SAFETY: the handle is live; `visit` gets the pointer back as it is, during this call only.
+            Relatives::Children => unsafe { (zfs.zfs_iter_filesystems)(raw, visit, data) },
+            // The arguments of 0 mean full handles, and snapshots of any age.
+            // SAFETY: the handle is live; `visit` gets the pointer back as it is, during this call only.
+            Relatives::Snapshots => unsafe { (zfs.zfs_iter_snapshots)(raw, 0, visit, data, 0, 0) },
+        };
         self.handle.outcome(code)?;
         Ok(walk.found)
     }
@@ -233,17 +226,26 @@ impl Drop for Dataset<'_> {
     }
 }
 
-struct Walk<'h> {
+/// What to list below a dataset.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::zfs) enum Relatives {
+    /// The filesystems and volumes directly below it.
+    Children,
+    Snapshots,
+}
+
+struct Walk<'h, 'a> {
     handle: &'h Handle,
     found: Vec<Dataset<'h>>,
+    goes_on: &'a dyn Fn() -> bool,
 }
 
 unsafe extern "C" fn visit(dataset: *mut c_void, walk: *mut c_void) -> c_int {
-    // SAFETY: `Dataset::walk` passes its own `Walk`, which nothing else uses meanwhile.
-    let walk = unsafe { &mut *walk.cast::<Walk<'_>>() };
+    // SAFETY: `Dataset::relatives` passes its own `Walk`, which nothing else uses meanwhile.
+    let walk = unsafe { &mut *walk.cast::<Walk<'_, '_>>() };
     let handle = walk.handle;
     // We own the dataset handle that libzfs passed in. `Dataset` closes it when dropped.
     walk.found
         .extend(NonNull::new(dataset).map(|raw| Dataset { handle, raw }));
-    0
+    c_int::from(!(walk.goes_on)())
 }
