@@ -50,7 +50,10 @@ impl Zfs {
                 found.map_err(|failure| error::libzfs_failed(call, &open.name(), failure))?;
             // Nobody gets a list that is cut short here.
             let wanted = found.iter().take_while(|_| step.renew());
-            wanted.filter_map(|one| read(one).transpose()).collect()
+            let results = wanted.filter_map(|one| read(one).transpose());
+            let results = results.collect::<Result<_, _>>()?;
+            // If the pool is exported meanwhile, libzfs ends the list early and reports no error (`zfs_do_list_ioctl`).
+            open_dataset(open.handle(), &name).map(|_| results)
         })?;
         let timeout = || last_step.lock().unwrap_or(begin) + DEFAULT_TIMEOUT;
         let listed = pending.wait_until(|| self.deadline.unwrap_or_else(timeout));

@@ -166,12 +166,19 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         } else if self.declare_rolled_back(guid, &rewinds.of_datasets)? {
             written = self.try_next_count(pool, guid, jumped);
         }
-        self.progress.with(guid, |known| {
+        let is_checked = self.progress.with(guid, |known| {
             pool.clone_into(&mut known.name);
             known.highest = known.highest.max(jumped);
             known.is_checked = known.requests == requests;
             known.answered = written.filter(|_| known.is_checked).or(found);
+            known.is_checked
         });
+        // The next check finds these rollbacks again, and would end the mount of a node that is admitted now.
+        if !is_checked && !rewinds.of_datasets.is_empty() {
+            return Err(Failure::kernel(format!(
+                "pool {pool} has changed while it was checked: it is tried again"
+            )));
+        }
         Ok(())
     }
 

@@ -406,3 +406,16 @@ fn rule_14_a_rise_hides_a_rollback_only_if_no_event_before_it_was_dropped() {
         assert_eq!(check(), new, "a rollback is found only once");
     }
 }
+
+#[test]
+fn nothing_is_admitted_after_a_check_that_will_find_its_rollback_again() {
+    let agent = published_for(false);
+    roll_back(&agent);
+    agent.reconciler.progress.request_check();
+    let reconciler = agent.reconciler.clone();
+    let miss_events = move || reconciler.progress.request_check();
+    *agent.host.check.lock().unwrap() = Some(Box::new(miss_events));
+    assert!(agent.reconciler.check_progress("tank", 77).is_err());
+    *agent.host.check.lock().unwrap() = None;
+    agent.reconciler.check_progress("tank", 77).unwrap();
+}
