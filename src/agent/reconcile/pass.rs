@@ -149,6 +149,17 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         self.deadline = clock::now() + DEADLINE;
     }
 
+    /// Observes by a listing of datasets or snapshots. That may take minutes, so its time does not count towards the deadline.
+    pub(crate) fn list<T>(
+        &mut self,
+        list: impl FnOnce() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let begin = clock::now();
+        let found = self.operation.timeline.step("zfs.observe", list);
+        self.deadline += clock::now() - begin;
+        found
+    }
+
     /// Runs the steps in order. Updates `object` after each write, so it is current even if a later step fails.
     fn run<T: Reconciled>(
         &mut self,

@@ -157,7 +157,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         });
         let rewinds = counts.map(|counts| self.host.rewinds(pool, counts));
         let rewinds = rewinds.unwrap_or_default();
-        let mut written = None;
+        let (mut written, mut has_declared) = (None, true);
         if let Some(cause) = self.find_loss(pool, found, &stored, rewinds.of_pool)? {
             tracing::warn!("{cause}: the mounts of its volumes are ended");
             self.declare_pool_stale(pool, guid, &cause)?;
@@ -165,6 +165,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             written = Some(self.write_next_count(pool, guid, jumped)?);
         } else if self.declare_rolled_back(guid, &rewinds.of_datasets)? {
             written = self.try_next_count(pool, guid, jumped);
+        } else {
+            has_declared = false;
         }
         let is_checked = self.progress.with(guid, |known| {
             pool.clone_into(&mut known.name);
@@ -174,7 +176,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             known.is_checked
         });
         // The next check finds these rollbacks again, and would end the mount of a node that is admitted now.
-        if !is_checked && !rewinds.of_datasets.is_empty() {
+        if !is_checked && has_declared && !rewinds.of_datasets.is_empty() {
             return Err(Failure::kernel(format!(
                 "pool {pool} has changed while it was checked: it is tried again"
             )));

@@ -68,7 +68,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         // Lock the pool so that the snapshot cannot move during the search.
         self.lock_pool(pool)?;
         let (dataset, component) = names::split_snapshot(path);
-        let found = self.operation.timeline.step("zfs.observe", || {
+        let found = self.list(|| {
             let mut datasets = vec![dataset.to_owned()];
             datasets.extend(reconciler.snapshot_moves.destinations(dataset));
             for dataset in datasets {
@@ -79,7 +79,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             let everywhere = reconciler
                 .host
                 .snapshots_named(names::base_of(dataset), component)?;
-            Ok::<_, Failure>(everywhere.into_iter().find_map(|one| accept(Some(one))))
+            Ok(everywhere.into_iter().find_map(|one| accept(Some(one))))
         })?;
         Ok(found.or(deferred))
     }

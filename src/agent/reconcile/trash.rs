@@ -61,6 +61,8 @@ pub(crate) struct Trash(Mutex<Known>);
 struct Known {
     items: BTreeMap<String, Item>,
     searched_pools: BTreeSet<String>,
+    /// How often all pools were to be searched again.
+    requests: u64,
     /// The datasets that may have come into the trash since their pool was searched.
     candidates: BTreeSet<String>,
     is_in_round: bool,
@@ -119,12 +121,18 @@ impl Trash {
         self.0.locked().items.is_empty()
     }
 
-    pub(crate) fn is_searched(&self, pool: &str) -> bool {
-        self.0.locked().searched_pools.contains(pool)
+    /// The number to give to `note_searched` after a search of the whole pool; `None` if none is due.
+    pub(crate) fn due_search(&self, pool: &str) -> Option<u64> {
+        let known = self.0.locked();
+        (!known.searched_pools.contains(pool)).then_some(known.requests)
     }
 
-    pub(crate) fn note_searched(&self, pool: &str) {
-        self.0.locked().searched_pools.insert(pool.to_owned());
+    /// A search does not count if another was asked for while it ran.
+    pub(crate) fn note_searched(&self, pool: &str, request: u64) {
+        let mut known = self.0.locked();
+        if known.requests == request {
+            known.searched_pools.insert(pool.to_owned());
+        }
     }
 
     /// Has the next search look at a dataset, unless it is known to be in the trash.
@@ -145,7 +153,9 @@ impl Trash {
 
     /// Has all pools searched again, because one may have been on another host.
     pub(crate) fn forget_searches(&self) {
-        self.0.locked().searched_pools.clear();
+        let mut known = self.0.locked();
+        known.searched_pools.clear();
+        known.requests += 1;
     }
 
     /// Forgets all but these pools, and returns whether to begin a round through them.

@@ -175,7 +175,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         snapshot: &Snapshot,
     ) -> Result<Vec<zvolt_kernel::zfs::Snapshot>, Failure> {
         self.lock_pool(&snapshot.spec.pool)?;
-        let (host, timeline) = (&self.reconciler.host, &mut self.operation.timeline);
+        let host = &self.reconciler.host;
         let bases = snapshot
             .spec
             .members
@@ -185,7 +185,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         let mut found = Vec::new();
         for base in std::collections::BTreeSet::from_iter(bases) {
             let search = || host.snapshots_named(base, &snapshot.zfs_name());
-            found.extend(timeline.step("zfs.observe", search)?);
+            found.extend(self.list(search)?);
         }
         found.retain(|s| is_taken_for(s, &snapshot.metadata.uid));
         Ok(found)
@@ -216,7 +216,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             return Ok(Vec::new());
         }
         let search = || host.snapshots_named(names::base_of(name), component);
-        let mut found = self.operation.timeline.step("zfs.observe", search)?;
+        let mut found = self.list(search)?;
         found.retain(|twin| twin.guid == member.guid);
         Ok(found)
     }

@@ -245,3 +245,16 @@ fn a_volume_from_before_its_deletion_points_to_the_trash() {
     let why = volume.why_not_ready().unwrap();
     assert!(why.contains("zvolt trash list"), "{why}");
 }
+
+#[test]
+fn a_search_is_repeated_if_a_pool_has_arrived_meanwhile() {
+    let agent = SimAgent::on(SimHost::with_pool());
+    let reconciler = agent.reconciler.clone();
+    let import = move || reconciler.trash.forget_searches();
+    *agent.host.check.lock().unwrap() = Some(Box::new(import));
+    for is_due in [true, false] {
+        agent.reconciler.search_trash("tank").unwrap();
+        assert_eq!(agent.reconciler.trash.due_search("tank").is_some(), is_due);
+        *agent.host.check.lock().unwrap() = None;
+    }
+}

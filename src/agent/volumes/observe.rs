@@ -194,8 +194,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
 
     fn observe_snapshots_of(&mut self, dataset: &str) -> Result<Dependents, Failure> {
         let host = &self.reconciler.host;
-        let timeline = &mut self.operation.timeline;
-        timeline.step("zfs.observe", || Dependents::observe(host, dataset))
+        self.list(|| Dependents::observe(host, dataset))
     }
 
     /// Observes the snapshot or volume that this volume is cloned from.

@@ -69,8 +69,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let mut names = self.trash.take_candidates(pool);
         // A backup or a user's dataset can have the property too.
         names.retain(|name| can_be_in_trash(name));
-        let is_whole = !self.trash.is_searched(pool);
-        if is_whole {
+        let whole_search = self.trash.due_search(pool);
+        if whole_search.is_some() {
             names = self.host.own_datasets(pool)?;
         }
         for name in names {
@@ -85,8 +85,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 Err(_) => drop(self.trash.note(&name, 0)),
             }
         }
-        if is_whole {
-            self.trash.note_searched(pool);
+        if let Some(request) = whole_search {
+            self.trash.note_searched(pool, request);
         }
         Ok(())
     }

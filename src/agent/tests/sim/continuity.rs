@@ -48,6 +48,7 @@ impl Continuity for SimHost {
     }
 
     fn rewinds(&self, _pool: &str, counts: Counts) -> Rewinds {
+        self.run_check();
         let continuity = self.continuity.lock().unwrap();
         let mut rewinds = continuity.rewinds.clone();
         for (dataset, count) in &continuity.earlier_rollbacks {

@@ -402,6 +402,7 @@ impl Datasets for SimHost {
     }
 
     fn own_datasets(&self, pool: &str) -> Result<Vec<String>, Failure> {
+        self.run_check();
         let world = self.world.lock().unwrap();
         let own = world
             .zvols

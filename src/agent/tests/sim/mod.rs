@@ -145,7 +145,7 @@ pub(crate) struct HostState {
     pub(crate) world: Mutex<World>,
     /// The agent is killed after this many more elementary acts.
     pub(crate) acts_before_kill: Mutex<Option<usize>>,
-    /// Checks what must hold before each elementary act and each write to the store.
+    /// Runs before each elementary act, each write to the store and each search of a pool, as a rule to check what must hold.
     pub(crate) check: Mutex<Option<Box<dyn Fn() + Send>>>,
     /// The elementary acts that were carried out.
     pub(crate) done: Mutex<Vec<String>>,
@@ -272,11 +272,15 @@ impl SimHost {
         world.protected.clear();
     }
 
-    /// Records an elementary act. Fails instead if the agent was killed, or if a fault was injected for this act.
-    pub(crate) fn record(&self, what: String) -> Result<(), Failure> {
+    fn run_check(&self) {
         if let Some(check) = &*self.check.lock().unwrap() {
             check();
         }
+    }
+
+    /// Records an elementary act. Fails instead if the agent was killed, or if a fault was injected for this act.
+    pub(crate) fn record(&self, what: String) -> Result<(), Failure> {
+        self.run_check();
         if let Some(left) = self.acts_before_kill.lock().unwrap().as_mut() {
             if *left == 0 {
                 return Err(Failure::kernel("the agent was killed"));

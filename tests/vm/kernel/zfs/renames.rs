@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::thread;
 
 use nix::errno::Errno;
 use zvolt_kernel::block;
@@ -138,4 +139,27 @@ fn a_name_too_long_for_an_existing_snapshot_is_refused() {
     WAIT.until("it is renamed", || zfs.rename(&longest, &full));
     assert!(zfs.snapshots(&full).unwrap().is_empty());
     WAIT.until("it is destroyed", || zfs.destroy(&full));
+}
+
+#[test]
+fn a_listing_that_a_rename_cuts_short_is_never_returned() {
+    const CHILDREN: usize = 30;
+    let (zfs, pool) = (zfs(), TestPool::new());
+    let mut names = ["one", "other"].map(|name| pool.dataset(name));
+    zfs.ensure_parent_filesystem(&names[0]).unwrap();
+    for child in 0..CHILDREN {
+        zfs.ensure_parent_filesystem(&format!("{}/{child}", names[0]))
+            .unwrap();
+    }
+    for _ in 0..5 {
+        thread::scope(|scope| {
+            let rename = scope.spawn(|| must("zfs", &["rename", &names[0], &names[1]]));
+            while !rename.is_finished() {
+                if let Ok(children) = zfs.children(&names[0]) {
+                    assert!([0, CHILDREN].contains(&children.len()), "{children:?}");
+                }
+            }
+        });
+        names.reverse();
+    }
 }
