@@ -9,7 +9,7 @@
 //! | modules | job |
 //! | --- | --- |
 //! | `event_loop` | starts the agent, queues reconciles, and schedules reports |
-//! | `adopt`, `inventory`, `usage` | what commands read from a host without a running agent |
+//! | `adopt`, `by_hand`, `inventory`, `usage` | what commands do on a host without a running agent |
 //! | `copies` | copies volumes to other pools, for replicas, moves and failovers |
 //! | `changed_blocks` | lists the allocated and changed blocks of snapshots, for backups |
 //! | `access` | hands keys to nodes, and takes them away |
@@ -22,6 +22,7 @@
 
 mod access;
 pub mod adopt;
+pub mod by_hand;
 mod changed_blocks;
 mod copies;
 mod event_loop;

@@ -14,7 +14,7 @@ use zvolt_bench::job::{Job, RAW, SHARED, Volume, Work};
 use zvolt_bench::rounds;
 use zvolt_bench::sample::{Sample, Side};
 
-use super::by_hand::refuse_if_nodes_allowed;
+use super::by_hand::{end_older_mounts, refuse_if_nodes_allowed};
 use super::context::ContextSource;
 use super::machine::{Kubelet, Machine, NodeIdentity, inspect};
 use super::options::parse_handle;
@@ -83,6 +83,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
             "volume {handle} asks this node to authenticate, which the bare system calls cannot: name a volume of another class"
         );
     }
+    end_older_mounts(&published, &node_id)?;
     let job = Job {
         socket: options.endpoint.path().to_owned(),
         rounds: options.rounds,

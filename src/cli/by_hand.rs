@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use zvolt_kernel::zfs::Zfs;
 
 use super::Exit;
 use super::context::{ContextSource, SecretSource, access};
@@ -16,6 +17,7 @@ use super::options::{parse_directory, parse_handle};
 use super::output::{Output, print, print_json};
 use super::subject::Subject;
 use super::waterfall;
+use crate::agent;
 use crate::model::access::{AccessMode, ReadOnly};
 use crate::model::publish::{Content, Published};
 use crate::node::survey::State;
@@ -122,12 +124,9 @@ pub(super) fn attach(options: &Attach) -> Result<Exit> {
         secret: options.secrets.secret_for(&target)?,
         target,
     };
+    end_older_mounts(&request.target, &caller.node_id)?;
     let outcome = caller.node.stage(&request, Instant::now() + TIMEOUT);
-    if outcome.is_ok()
-        && let Published::Device(device) = &request.target
-        && device.content == Content::Raw
-        && device.owner_node == caller.node_id
-    {
+    if outcome.is_ok() && is_raw_zvol(&request.target, &caller.node_id) {
         by_hand::mark(&common.volume)?;
     }
     // Check again, and unmount if the check fails: the agent may have admitted a node before our mount was complete.
@@ -168,6 +167,15 @@ pub(super) fn publish(options: &Publish) -> Result<Exit> {
     let is_read_only = is_read_only_at(&caller.machine, &common.volume, &staging_path);
     let deadline = Instant::now() + TIMEOUT;
     options.secrets.fetch_keys(&caller.node)?;
+    // A raw zvol can be published without an attach, so this does its checks.
+    if is_raw_zvol(&target, &caller.node_id)
+        && !options.read_only
+        && !by_hand::is_marked(&common.volume)?
+    {
+        refuse_if_nodes_allowed(&caller.machine, &common.volume)?;
+        end_older_mounts(&target, &caller.node_id)?;
+        by_hand::mark(&common.volume)?;
+    }
     let request = PublishRequest {
         target_path,
         mode: AccessMode::SingleNodeMultiWriter,
@@ -299,6 +307,27 @@ pub(super) fn refuse_if_nodes_allowed(machine: &Machine, volume: &str) -> Result
         }
     }
     Ok(())
+}
+
+fn is_raw_zvol(target: &Published, node_id: &str) -> bool {
+    matches!(target, Published::Device(device) if device.content == Content::Raw && device.owner_node == node_id)
+}
+
+/// Comes before a zvol of this host is written to. A node that waits for this host must not go on with caches that this makes wrong.
+pub(super) fn end_older_mounts(target: &Published, node_id: &str) -> Result<()> {
+    let dataset = match target {
+        Published::Device(device) if device.owner_node == node_id && !device.read_only.is_set() => {
+            &device.dataset
+        }
+        _ => return Ok(()),
+    };
+    // Without ZFS' libraries, the context is that of an admission, so the agent has fenced the earlier writer.
+    let Ok(zfs) = Zfs::load() else {
+        return Ok(());
+    };
+    agent::by_hand::note_writer(&zfs, dataset).with_context(|| {
+        format!("the pool cannot record that {dataset} is written to: free some space, or attach it with --read-only")
+    })
 }
 
 /// Whether the volume is mounted read-only on `path`, as after `zvolt attach --read-only`. `publish` must then request read-only staging

@@ -41,6 +41,7 @@ pub mod snapshot;
 pub mod storage_node;
 pub mod subsystem;
 pub mod trim;
+pub mod unheard_fences;
 mod values;
 pub mod volume;
 pub mod volume_import;

@@ -36,7 +36,7 @@ pub(super) use spec::{is_default, is_rw, rw};
 /// Keeps a Volume in the store until its agent has destroyed the backing dataset.
 pub const FINALIZER: &str = "zfs.csi.randomvariable.co.uk/volume-protect";
 
-/// The field of the status that the controller writes.
+/// The field of the status in which the controller asks for admissions.
 pub const MAPPED_INITIATORS: &str = "mappedInitiators";
 
 /// One ZFS volume. Do not create, change or delete it by hand; use a PersistentVolumeClaim.

@@ -190,12 +190,12 @@ pub trait Objects<T: Object>: Send + Sync + 'static {
     fn update_spec(&self, object: T) -> impl Future<Output = Result<T, Error>> + Send;
     /// Writes `status` and leaves everything else as it is. The resource version must be the newest.
     fn update_status(&self, object: T) -> impl Future<Output = Result<T, Error>> + Send;
-    /// Writes one field of `status`, by its name in the API. The Kubernetes API keeps everything else as it is, including fields that
+    /// Writes some fields of `status`, by their names in the API. The Kubernetes API keeps everything else as it is, including fields that
     /// this version does not know. The resource version must be the newest.
-    fn update_status_field(
+    fn update_status_fields(
         &self,
         object: T,
-        _field: &'static str,
+        _fields: &'static [&'static str],
     ) -> impl Future<Output = Result<T, Error>> + Send {
         self.update_status(object)
     }

@@ -12,6 +12,7 @@ use super::AgentLoop;
 use super::key_wait::{KEY_RETRY_INTERVAL, waits_for_openbao};
 use super::port_hold::PortHold;
 use crate::agent::host::Host;
+use crate::agent::host::failure::USED_HERE;
 use crate::agent::host::port_group::PortGroup;
 use crate::agent::reconcile::error::Error;
 use crate::agent::volumes::restore::LATE_REASONS;
@@ -22,11 +23,13 @@ use crate::store::Store;
 /// How much longer ports are held once other volumes wait for them. The late ones may be just about to arrive.
 const GRACE_PERIOD: Duration = KEY_RETRY_INTERVAL.saturating_mul(3);
 
-/// Whether a node has the volume over NVMe, and its last reconcile has failed because something is late.
+/// Whether a node has the volume over NVMe, and its last reconcile has failed because something is late. A local user does not count,
+/// because the node's mount ends in any case.
 fn is_late(volume: &Volume) -> bool {
     let ready = volume.condition("Ready");
-    ready.is_some_and(|c| LATE_REASONS.contains(&c.reason.as_str()))
-        && !volume.namespaces().is_empty()
+    ready.is_some_and(|c| {
+        LATE_REASONS.contains(&c.reason.as_str()) && !c.message.contains(USED_HERE)
+    }) && !volume.namespaces().is_empty()
 }
 
 /// Whether a late volume has its pool, and has failed all the same. Its back-off has grown while it waited, and may outlast the hold.

@@ -5,6 +5,9 @@ use zvolt_kernel::{SysError, nvmet};
 use crate::model::reason::is_declared;
 use crate::model::volume::reason;
 
+/// What a failure says of a zvol that has a local user.
+pub const USED_HERE: &str = "is still used on this host, the storage host";
+
 /// Whether a failure may be temporary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {

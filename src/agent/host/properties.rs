@@ -36,10 +36,14 @@ pub const ENDED_MAX_ENTRIES: usize = 256;
 pub const ENDED_MAX_BYTES: usize = ENDED_MAX_ENTRIES * (ENDED_DIGITS + 1) - 1;
 /// The number of hex digits in each digest.
 pub const ENDED_DIGITS: usize = 12;
-/// The user property with the state of a zvol's write cache: the boot ID of the host that holds the cache in memory, or [`FLUSHED`].
+/// The user property with the state of a zvol's write cache: the boot ID of the host that holds the cache in memory, or one of
+/// the next two values.
 pub const WRITE_CACHE: &str = "write-cache";
 /// The value of `WRITE_CACHE` for a zvol whose cache was written to disk after its nodes were cut off.
 pub const FLUSHED: &str = "flushed";
+/// The value of `WRITE_CACHE` for a zvol that `zvolt attach` has opened for writing. Older agents take it for another boot's ID, so they
+/// end the mounts of writers too.
+pub const WRITTEN_BY_HAND: &str = "by-hand";
 /// The user property that says when the loss of a write cache was last detected. It is for commands that do not read the store.
 pub const CACHE_LOST_AT: &str = "write-cache-lost";
 

@@ -41,7 +41,7 @@ pub(super) async fn win(
         node: node.to_owned(),
         since: time::now(),
     });
-    match pools.update_status_field(pool, IMPORTER).await {
+    match pools.update_status_fields(pool, &[IMPORTER]).await {
         Ok(_) => Ok(ImportLockResult::Won),
         Err(Error::Conflict(..) | Error::NotFound(..)) => Ok(ImportLockResult::Missed),
         Err(error) if error.needs_newer_chart() => {
@@ -75,7 +75,10 @@ async fn remove_importer(pools: &impl Objects<Pool>, name: &str, node: &str) -> 
         .importer
         .take_if(|importer| importer.node == node)
     {
-        Some(_) => pools.update_status_field(pool, IMPORTER).await.map(drop),
+        Some(_) => pools
+            .update_status_fields(pool, &[IMPORTER])
+            .await
+            .map(drop),
         None => Ok(()),
     }
 }

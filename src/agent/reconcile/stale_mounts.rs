@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use super::Reconciler;
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::properties::ENDED;
+use crate::agent::host::properties::{ENDED, WRITE_CACHE, WRITTEN_BY_HAND};
 use crate::agent::host::{Host, ended};
 use crate::model::names;
 use crate::model::volume::{Admission, Volume};
@@ -25,14 +25,21 @@ impl StaleMounts {
         self.0.locked().insert(volume.metadata.name.clone(), entry);
     }
 
-    /// Notes the stale mounts that an earlier agent has recorded in the volume's dataset.
+    /// Notes the stale mounts that an earlier agent or `zvolt attach` has recorded in the volume's dataset.
     pub(crate) fn recall(&self, volume: &Volume, dataset: &Dataset) {
-        let Some(record) = dataset.property(ENDED) else {
+        let has_entry = |record: &str| {
+            let is_stale = |admission| record.contains(&ended::stale_entry(admission));
+            volume.admissions().iter().any(is_stale)
+        };
+        let cause = if dataset.property(WRITE_CACHE) == Some(WRITTEN_BY_HAND) {
+            "was attached by hand for writing"
+        } else if dataset.property(ENDED).is_some_and(has_entry) {
+            "has lost writes"
+        } else {
             return;
         };
-        let is_stale = |admission| record.contains(&ended::stale_entry(admission));
-        if volume.admissions().iter().any(is_stale) && self.cause(volume).is_none() {
-            self.add(volume, &format!("{} has lost writes", volume.dataset()));
+        if self.cause(volume).is_none() {
+            self.add(volume, &format!("{} {cause}", volume.dataset()));
         }
     }
 

@@ -54,6 +54,25 @@ async fn no_port_answers_before_the_pool_of_an_attached_volume_is_imported() {
     assert!(at("ports.hold") < at("link 1"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn no_port_waits_for_a_late_volume_that_the_storage_host_uses() {
+    let mut rig = Rig::new().await;
+    let mut write_back = volume("v");
+    write_back.spec.tuning.sync = "standard".into();
+    rig.create_ready(write_back).await;
+    rig.publish("v", &["node0"]).await;
+    rig.stop().await;
+    rig.host.reboot();
+    let pool = rig.export_pool();
+    rig.start().await;
+    let zvol = || "tank/csi/block/v".to_owned();
+    rig.host.world.lock().unwrap().held_here.insert(zvol());
+    rig.import_pool("tank", pool);
+    rig.send_event(HostEvent::ZvolAppeared(zvol()));
+    eventually(|| !rig.host.world.lock().unwrap().ports_held).await;
+    assert!(super::write_caches::exported(&rig.host).is_empty());
+}
+
 /// The device of a zvol may appear long after its pool was imported.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_port_answers_before_the_zvol_of_an_attached_volume_has_a_device() {

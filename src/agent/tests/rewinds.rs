@@ -9,9 +9,11 @@ use super::write_caches::{
 };
 use super::*;
 use crate::agent::host::continuity::{FenceRecord, LogDevices};
+use crate::agent::host::properties::{WRITE_CACHE, WRITTEN_BY_HAND, property_name};
 use crate::agent::reconcile::progress::JUMP;
 use crate::agent::volumes::plan::ended;
 use crate::model::storage_node::PoolProgress;
+use crate::model::unheard_fences;
 use crate::model::volume::AttachMode;
 use crate::model::volume::copies::{MovePhase, MoveStatus};
 use crate::model::write_cache::{LOST_CONDITION, STALE_CONDITION};
@@ -197,16 +199,27 @@ fn rule_04_the_fence_of_an_unreachable_node_is_recorded_before_the_next_admissio
 }
 
 #[test]
-fn neither_a_usual_move_nor_a_full_pool_waits_for_the_record_of_a_fence() {
-    for (unheard, record) in [
-        (vec![], FenceRecord::Pending),
-        (vec!["node0"], FenceRecord::Refused),
+fn rule_04_an_admission_waits_for_the_record_of_a_fence_unless_the_node_has_let_go() {
+    for (unheard, is_forced, record, waits) in [
+        (vec![], false, FenceRecord::Pending, false),
+        (vec![], true, FenceRecord::Pending, true),
+        (vec!["node0"], false, FenceRecord::Refused, true),
     ] {
         let agent = published("", AttachMode::Pooled);
+        let old = ended::entry(&current(&agent).admissions()[0]);
         agent.host.continuity.lock().unwrap().unheard = unheard;
         agent.host.continuity.lock().unwrap().fence_record = Some(record);
+        if is_forced {
+            let carry = |v: &mut Volume| unheard_fences::carry(&mut v.status, &[], 1, "");
+            agent.store.volumes.change("v", carry);
+        }
         give_to(&agent, &["node1"]);
-        assert!(current(&agent).is_published(&names::host_nqn("node1")));
+        let is_admitted = || current(&agent).is_published(&names::host_nqn("node1"));
+        assert_eq!(is_admitted(), !waits);
+        assert_eq!(unheard_fences::carried(&current(&agent)).eq([&old]), waits);
+        agent.host.continuity.lock().unwrap().fence_record = None;
+        agent.reconcile::<Volume>("v");
+        assert!(is_admitted());
     }
 }
 
@@ -418,4 +431,44 @@ fn nothing_is_admitted_after_a_check_that_will_find_its_rollback_again() {
     assert!(agent.reconciler.check_progress("tank", 77).is_err());
     *agent.host.check.lock().unwrap() = None;
     agent.reconciler.check_progress("tank", 77).unwrap();
+}
+
+#[test]
+fn the_rollback_of_another_dataset_holds_up_no_admission() {
+    let agent = published_for(false);
+    let mut pool = agent.host.continuity.lock().unwrap();
+    pool.progress = Some(5);
+    pool.rewinds.of_datasets.insert("tank/home".into());
+    drop(pool);
+    let reconciler = agent.reconciler.clone();
+    let miss_events = move || reconciler.progress.request_check();
+    *agent.host.check.lock().unwrap() = Some(Box::new(miss_events));
+    agent.reconciler.progress.request_check();
+    agent.reconciler.check_progress("tank", 77).unwrap();
+}
+
+#[test]
+fn rule_04_an_attach_by_hand_keeps_nodes_away_and_ends_their_mounts() {
+    for read_only in [false, true] {
+        let mut agent = published_for(read_only);
+        let (old, dataset) = (admission(&agent), current(&agent).dataset());
+        agent.host.reboot();
+        let mut world = agent.host.world.lock().unwrap();
+        let zvol = world.zvols.get_mut(&dataset).unwrap();
+        zvol.properties
+            .insert(property_name(WRITE_CACHE), WRITTEN_BY_HAND.into());
+        world.held_here.insert(dataset);
+        drop(world);
+        for _ in 0..2 {
+            start_again(&mut agent);
+            assert!(exported(&agent.host).is_empty());
+        }
+        agent.host.world.lock().unwrap().held_here.clear();
+        start_again(&mut agent);
+        let new = admission(&agent);
+        assert_ne!(new.nsid, old.nsid);
+        agent.host.reboot();
+        start_again(&mut agent);
+        assert_eq!(exported(&agent.host), [new.nsid], "it counts only once");
+    }
 }

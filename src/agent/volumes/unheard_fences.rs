@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use super::plan::ended;
-use super::status;
 use crate::agent::export::nvme::plan::is_for_readers;
 use crate::agent::host::Host;
 use crate::agent::host::continuity::FenceRecord;
@@ -16,24 +15,18 @@ use crate::agent::host::properties::{ENDED, ENDED_DIGITS, ENDED_MAX_ENTRIES};
 use crate::agent::reconcile::Reconciler;
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{Step, VolumeStep};
+use crate::model::names;
+use crate::model::unheard_fences::{self, CONDITION};
 use crate::model::volume::{Admission, Volume, VolumeStatus, reason};
-use crate::model::{event, names};
 use crate::ops::clock;
 use crate::store::{Store, time};
 
-/// The condition whose message lists the entries. Older agents and definitions keep a condition, but would not keep a new field.
-const CONDITION: &str = "FencedUnheard";
-const PREFIX: &str = "the next admission waits until the pool has recorded these fences: ";
 /// How long one reconcile waits for the pool.
 const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
 /// The entries that the status carries, newest first.
 fn carried(volume: &Volume) -> impl Iterator<Item = String> {
-    let list = volume
-        .condition(CONDITION)
-        .and_then(|c| c.message.strip_prefix(PREFIX));
-    let words = list.unwrap_or_default().split(' ');
-    words
+    unheard_fences::carried(volume)
         .filter(|word| word.len() == ENDED_DIGITS)
         .map(str::to_owned)
 }
@@ -58,7 +51,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
     }
 
-    /// Adds the admissions that `next` ends to its condition, if one of their nodes is unreachable.
+    /// Adds the admissions that `next` ends to its condition, if one of their nodes is unreachable or has not released the volume.
     fn carry_unheard_fences(&self, volume: &Volume, next: &mut VolumeStatus) {
         let mut ending = volume.admissions();
         ending.retain(|admission| {
@@ -68,23 +61,14 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 && !matches!(admission, Admission::Namespace(a) if is_for_readers(a))
         });
         // Each node that is away takes a while to ask, and the record of the others costs nothing more.
-        if !ending
-            .iter()
-            .any(|admission| self.host.misses_node(names::node_of(admission.host())))
-        {
+        let has_condition = volume.condition(CONDITION).is_some();
+        let is_missed = |a: &Admission| self.host.misses_node(names::node_of(a.host()));
+        if !ending.iter().any(|a| has_condition || is_missed(a)) {
             return;
         }
         let entries = ending.iter().map(ended::entry).chain(carried(volume));
         let entries: Vec<String> = entries.take(ENDED_MAX_ENTRIES).collect();
-        let message = format!("{PREFIX}{}", entries.join(" "));
-        let verdict = ("True", event::reason::NODE_FENCED, message.as_str());
-        status::set(
-            &mut next.conditions,
-            CONDITION,
-            verdict,
-            volume.metadata.generation,
-            &time::now(),
-        );
+        unheard_fences::carry(next, &entries, volume.metadata.generation, &time::now());
     }
 }
 
@@ -104,11 +88,8 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                     .iter()
                     .any(|host| !volume.is_published(host))
             };
-            // A pool that refuses the record is full, and only a pod may be able to free space. The entries then stay in the status.
-            if volume.condition(CONDITION).is_some()
-                && admits()
-                && self.await_record(volume)? == FenceRecord::Written
-            {
+            if volume.condition(CONDITION).is_some() && admits() {
+                self.await_record(volume)?;
                 next.conditions
                     .retain(|condition| condition.kind != CONDITION);
             }
@@ -117,18 +98,19 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         Ok(())
     }
 
-    fn await_record(&mut self, volume: &Volume) -> Result<FenceRecord, Failure> {
+    fn await_record(&mut self, volume: &Volume) -> Result<(), Failure> {
         let deadline = self.deadline.min(clock::now() + WAIT_LIMIT);
-        let host = &self.reconciler.host;
-        let wait = || match host.await_ended(&volume.dataset(), deadline) {
-            FenceRecord::Pending => {
-                let pool = &volume.spec.pool;
-                let message = format!(
-                    "pool {pool} has not yet recorded the fence of the volume's last node: see zpool status {pool}"
-                );
-                Err(Failure::transient(reason::BUSY, message))
-            }
-            outcome => Ok(outcome),
+        let (host, pool) = (&self.reconciler.host, &volume.spec.pool);
+        let wait = || {
+            let advice = match host.await_ended(&volume.dataset(), deadline) {
+                FenceRecord::Written => return Ok(()),
+                FenceRecord::Pending => "see",
+                FenceRecord::Refused => "free some space if it is full, or see",
+            };
+            let message = format!(
+                "pool {pool} has not yet recorded the fence of the volume's last node: {advice} zpool status {pool}"
+            );
+            Err(Failure::transient(reason::BUSY, message))
         };
         self.operation.timeline.step("fence.record", wait)
     }

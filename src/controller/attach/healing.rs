@@ -123,7 +123,7 @@ impl<S: Cluster> DirectAttach<S> {
                     let known = fault_of(volume, node).map(|fault| fault.cause);
                     plan::mark(&mut changed, node, fault.clone());
                     *volume = volumes
-                        .update_status_field(changed, MAPPED_INITIATORS)
+                        .update_status_fields(changed, &[MAPPED_INITIATORS])
                         .await?;
                     if let Some(fault) = fault.filter(|fault| Some(fault.cause) != known) {
                         tracing::warn!(volume = handle, node, cause = ?fault.cause, "a mount has failed");
@@ -135,7 +135,7 @@ impl<S: Cluster> DirectAttach<S> {
                 }
                 Some(Step::Count(restarts)) => {
                     changed.status.restarts = Some(Box::new(restarts.clone()));
-                    *volume = volumes.update_status_field(changed, RESTARTS).await?;
+                    *volume = volumes.update_status_fields(changed, &[RESTARTS]).await?;
                     let counts = &mut self.lock().healed.counts;
                     counts.retain(|_, old| {
                         time::seconds(&old.last) > Some(seen.now - FORGOTTEN_AFTER)

@@ -16,10 +16,10 @@ use super::{DirectAttach, State};
 use crate::controller::facts::{Facts, mapping_of};
 use crate::model::volume::{MAPPED_INITIATORS, Volume};
 use crate::model::workload::Pod;
-use crate::model::{event, names};
+use crate::model::{event, names, unheard_fences};
 use crate::ops::Timeline;
 use crate::ops::backoff::Backoff;
-use crate::store::{Cluster, Error, Objects as _};
+use crate::store::{Cluster, Error, Objects as _, time};
 
 /// The minimum and maximum backoff after a request has failed, or its answer has contradicted the view.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
@@ -243,11 +243,21 @@ impl<S: Cluster> Task<'_, S> {
         let volumes = self.direct.store.volumes();
         let (first, timeline) = &mut batch[0];
         let write = async {
-            match first {
+            match &*first {
                 Change::Convert(..) => Box::pin(volumes.update_spec(changed)).await,
+                // The node may still hold writes, even if its driver answers the agent.
+                Change::Fence(_, reason)
+                    if *reason != FenceReason::Released
+                        && changed.condition(unheard_fences::CONDITION).is_none() =>
+                {
+                    let generation = changed.metadata.generation;
+                    unheard_fences::carry(&mut changed.status, &[], generation, &time::now());
+                    let fields = &[MAPPED_INITIATORS, "conditions"];
+                    Box::pin(volumes.update_status_fields(changed, fields)).await
+                }
                 _ => {
                     volumes
-                        .update_status_field(changed, MAPPED_INITIATORS)
+                        .update_status_fields(changed, &[MAPPED_INITIATORS])
                         .await
                 }
             }

@@ -223,7 +223,7 @@ impl<S: Store> Controller<S> {
         deadline: Instant,
     ) -> Result<Option<Volume>, Error> {
         let volumes = self.store.volumes();
-        let written = volumes.update_status_field(volume, MAPPED_INITIATORS);
+        let written = volumes.update_status_fields(volume, &[MAPPED_INITIATORS]);
         write(deadline, written).await
     }
 

@@ -185,13 +185,18 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
     }
 
     /// Writes one field of the status. The API server keeps the other fields, including those that this version does not know.
-    async fn update_status_field(&self, object: T, field: &'static str) -> Result<T, Error> {
+    async fn update_status_fields(
+        &self,
+        object: T,
+        fields: &'static [&'static str],
+    ) -> Result<T, Error> {
         let (endpoint, metadata) = (&self.endpoint, object.metadata());
         check_name(&metadata.name)?;
         let status = endpoint.serialize_part(&object, "status")?;
+        let patch = BTreeMap::from_iter(fields.iter().map(|field| (field, &status[field])));
         let body = json!({
             "metadata": {"resourceVersion": metadata.resource_version},
-            "status": {field: status[field]},
+            "status": patch,
         });
         let target = format!("{}/{}/status?{WRITE}", endpoint.path, metadata.name);
         endpoint
@@ -475,7 +480,7 @@ mod tests {
             }
         });
         let volumes = KubeObjects::new(&Client::new(service, "ns"), "ns");
-        let written = volumes.update_status_field(object.clone(), MAPPED_INITIATORS);
+        let written = volumes.update_status_fields(object.clone(), &[MAPPED_INITIATORS]);
         assert_eq!(written.await.unwrap(), object);
     }
 }

@@ -50,7 +50,7 @@ async fn an_agent_writes_of_a_pool_only_that_it_imports_it() {
             since: time::now(),
         });
         let store = store_with(&release, &token).await;
-        store.pools().update_status_field(pool, IMPORTER).await
+        store.pools().update_status_fields(pool, &[IMPORTER]).await
     };
     let first = read().await;
     for (node, importer, refusal) in [

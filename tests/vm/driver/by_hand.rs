@@ -77,6 +77,8 @@ fn rule_04_no_node_is_admitted_while_a_raw_zvol_is_attached_by_hand() {
     assert!(refused.contains("has it open"), "{refused}");
     run_zvolt(&fleet, STORAGE, 0, "detach pvc-raw-rescued");
     volume.attach_and_mount(NODE);
+    let refused = run_zvolt(&fleet, STORAGE, 1, "publish pvc-raw-rescued /run/rescued");
+    assert!(refused.contains("may be writing"), "{refused}");
     volume.unmount_and_detach(NODE);
     volume.delete();
     fleet.assert_clean();

@@ -36,6 +36,7 @@ mod imports;
 mod input;
 mod io_limits;
 mod lifecycle;
+mod local_writers;
 mod metrics;
 mod model;
 mod modes;

@@ -11,7 +11,7 @@ use zvolt_kernel::zfs::{FlushDefect, PoolState};
 use super::{Content, ENCRYPTED_PORT, LOOP_PORT, NODE, SimHost, device, full};
 use crate::agent::host::claim::ClaimedPools;
 use crate::agent::host::dataset::{Dataset, Storage, is_deleted};
-use crate::agent::host::failure::Failure;
+use crate::agent::host::failure::{Failure, USED_HERE};
 use crate::agent::host::keys::KeyHost as _;
 use crate::agent::host::machine::{HostEvent, Machine};
 use crate::agent::host::nfs::{NfsAct, NfsServer, ObservedShares};
@@ -538,7 +538,8 @@ impl Datasets for SimHost {
             | DatasetAct::CheckImportable { dataset } => {
                 let world = self.world.lock().unwrap();
                 if world.held_here.contains(dataset) {
-                    let message = format!("{dataset} is mounted on this host: unmount it");
+                    let message =
+                        format!("{dataset} {USED_HERE}: it is mounted on this host: unmount it");
                     return Err(Failure::transient(reason::BUSY, message));
                 }
             }

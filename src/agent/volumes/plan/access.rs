@@ -86,6 +86,22 @@ pub(super) fn check_not_attached_by_hand(volume: &Volume) -> Option<VolumeStep> 
     (is_first && is_raw).then(|| VolumeStep::of(DatasetAct::CheckNotAttachedByHand { dataset }))
 }
 
+/// Before an admission is replaced, checks that the storage host does not use the zvol behind the store's back: by hand, or for a pod that
+/// a restored store does not know. Such a pod may have a raw volume, so every user counts where the admission had `ended`.
+pub(super) fn check_before_replacement(volume: &Volume, has_ended: bool) -> Option<VolumeStep> {
+    if volume
+        .local_consumer()
+        .is_some_and(|local| volume.is_published(&local))
+    {
+        return None;
+    }
+    let dataset = volume.dataset();
+    Some(match has_ended || volume.filesystem_on_zvol().is_some() {
+        true => check_unused_here(volume),
+        false => VolumeStep::of(DatasetAct::CheckNotAttachedByHand { dataset }),
+    })
+}
+
 /// Checks that nobody on the storage host uses the zvol.
 fn check_unused_here(volume: &Volume) -> VolumeStep {
     VolumeStep::of(DatasetAct::CheckUnused {

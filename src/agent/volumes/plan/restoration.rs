@@ -68,7 +68,10 @@ pub fn plan_restoration(
                 namespace.is_paused = volume.is_changing_pools();
             }
         }
-        if write_cache::lost_namespaces(dataset, &export, site).is_empty() {
+        // The record may be the only evidence, so it stays until the admissions are replaced.
+        if seen.stale_mounts.is_none()
+            && write_cache::lost_namespaces(dataset, &export, site).is_empty()
+        {
             record = write_cache::update_record(volume, dataset, site);
         }
     }

@@ -90,8 +90,16 @@ impl<T: Kind> Objects<T> for SimStore {
         self.update(object.metadata(), &change).await
     }
 
-    async fn update_status_field(&self, object: T, field: &'static str) -> Result<T, Error> {
-        let change = |next: &mut T| next.take_status_field(&object, field);
+    async fn update_status_fields(
+        &self,
+        object: T,
+        fields: &'static [&'static str],
+    ) -> Result<T, Error> {
+        let change = |next: &mut T| {
+            for field in fields {
+                next.take_status_field(&object, field);
+            }
+        };
         self.update(object.metadata(), &change).await
     }
 

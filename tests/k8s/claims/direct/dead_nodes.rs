@@ -101,6 +101,11 @@ fn a_node_that_is_not_ready_is_fenced_only_by_the_taint(cluster: &mut Cluster) {
     writer.wait_for_progress().unwrap();
     taint(cluster);
     assert_taken_over(&lost, writer, &next);
+    // The agent still hears this node, so only the controller knows that the node may hold writes.
+    let agent = cluster.agent.csi().unwrap();
+    let traced = agent.operations(&lost.volume.handle).unwrap();
+    let mut steps = traced.iter().flat_map(|operation| &operation.steps);
+    assert!(steps.any(|step| step.name == "fence.record"), "{traced:#?}");
     bring_back(cluster, &lost, next);
 }
 

@@ -29,6 +29,7 @@ const FLOORS: [(&[&str], &[&[&str]]); 3] = [
             &[
                 "access",
                 "adopt",
+                "by_hand",
                 "changed_blocks",
                 "copies",
                 "inventory",

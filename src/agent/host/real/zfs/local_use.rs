@@ -7,7 +7,7 @@ use zvolt_kernel::block::{self, CloseWatch, Stack};
 use zvolt_kernel::{process, users, zfs};
 
 use super::check_guid;
-use crate::agent::host::failure::Failure;
+use crate::agent::host::failure::{Failure, USED_HERE};
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::zfs_errors::{succeed_if_gone, zfs_failure};
 use crate::agent::host::zfs::Datasets as _;
@@ -61,8 +61,7 @@ pub(crate) fn check_not_attached_by_hand(dataset: &str) -> Result<(), Failure> {
         Some(handle) if by_hand::is_marked(&handle)? => Err(Failure::transient(
             reason::BUSY,
             format!(
-                "{dataset} is still used on this host, the storage host: it was attached by hand; when that work is done, run there: \
-                 zvolt detach {handle}"
+                "{dataset} {USED_HERE}: it was attached by hand; when that work is done, run there: zvolt detach {handle}"
             ),
         )),
         _ => Ok(()),
@@ -76,12 +75,8 @@ pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Re
     let Some(device) = found.map(|zvol| zvol.device) else {
         return Ok(());
     };
-    let busy = |why: String| {
-        Failure::transient(
-            reason::BUSY,
-            format!("{dataset} is still used on this host, the storage host: {why}"),
-        )
-    };
+    let busy =
+        |why: String| Failure::transient(reason::BUSY, format!("{dataset} {USED_HERE}: {why}"));
     let path = device.display();
     if block::is_held(&device)? {
         return Err(busy(format!(

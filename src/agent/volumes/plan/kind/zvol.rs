@@ -18,7 +18,7 @@ use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::agent::volumes::plan::observed::ObservedVolume;
 use crate::agent::volumes::plan::{
-    Plan, bad_property, changes, create, ended, likely_operation, stale, write_cache,
+    Plan, access, bad_property, changes, create, ended, likely_operation, stale, write_cache,
 };
 use crate::agent::volumes::status;
 use crate::model::mkfs;
@@ -181,13 +181,14 @@ impl Kind for Zvol<'_> {
                     .map_or(**nsid, |guest| guest.namespace_id(**nsid));
             }
         }
-        let steps = if is_cache_lost {
+        let mut steps = Vec::from_iter(access::check_before_replacement(volume, !is_cache_lost));
+        steps.extend(if is_cache_lost {
             write_cache::record_loss(volume, dataset, admissions, cause, site, &seen.now)
         } else {
             let published = volume.status.published_initiators.clone();
             let status = status::admitted(volume, published, admissions);
             vec![VolumeStep::status(status)]
-        };
+        });
         Some(Plan::Run(operation::FENCE, steps))
     }
 

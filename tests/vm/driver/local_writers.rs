@@ -1,0 +1,120 @@
+//! The storage host writes to a zvol while the store says that a node has it. Both must never write at once.
+
+use zvolt_bench::job::RAW;
+use zvolt_lab::earlier::{EarlierDriver, runs_on};
+use zvolt_lab::fleet::STORE;
+use zvolt_lab::install::DRIVER;
+use zvolt_lab::orchestrator::Wanted;
+use zvolt_lab::{BOOT, Vm};
+
+use crate::fleet::{Fleet, SOON, TestVolume, lab, retry_while_busy};
+
+const ID: &str = "pvc-two-writers";
+const IS_EXPORTED: &str = "grep -s 1 /sys/kernel/config/nvmet/subsystems/*/namespaces/*/enable";
+
+fn volume_of<'a>(fleet: &'a Fleet, fs_type: &str) -> TestVolume<'a> {
+    TestVolume {
+        fleet,
+        id: ID.into(),
+        fs_type: fs_type.into(),
+    }
+}
+
+/// Waits until the agent has either said why the node must wait, or exported the volume.
+fn assert_withheld(storage: &Vm) {
+    let waits = format!("grep 'still used on this host' {STORE}/volumes/{ID}.json");
+    SOON.until_ok(storage, &format!("{waits} || {IS_EXPORTED}"));
+    let exported = storage.run(IS_EXPORTED).unwrap();
+    assert_ne!(exported.status, 0, "the volume has two writers");
+}
+
+/// Reboots the storage host under node0's mount, and writes the file `rescued` there before an agent runs.
+fn write_by_hand_after_a_boot() -> Fleet {
+    let fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    fleet.create(&Wanted::named(ID)).attach_and_mount("node0");
+    let target = volume_of(&fleet, "ext4").target();
+    let cache = format!("echo old > {target}/old && ls {target} && sync");
+    fleet.vm("node0").ok(&cache).unwrap();
+    storage.ok("sync").unwrap();
+    storage.reboot_hard().unwrap();
+    storage.wait_ready(BOOT).unwrap();
+    let write = format!(
+        "systemctl start zvolt-lab-pool && udevadm settle && {DRIVER} attach {ID} && echo new > /run/zvolt/mounts/{ID}/rescued"
+    );
+    storage.ok(&write).unwrap();
+    fleet
+}
+
+/// The old mount must fail, and a new one must have what was written by hand.
+fn assert_mount_ends(fleet: &Fleet) {
+    let (volume, node) = (volume_of(fleet, "ext4"), fleet.vm("node0"));
+    SOON.until_ok(fleet.vm("storage0"), IS_EXPORTED);
+    let write = format!("echo late | dd of={}/late conv=fsync", volume.target());
+    assert!(node.ok(&write).is_err(), "the old mount goes on");
+    volume.unpublish("node0").unwrap();
+    retry_while_busy(|| volume.unstage("node0"));
+    volume.attach_and_mount("node0");
+    let read = format!("cd {} && cat old rescued", volume.target());
+    assert_eq!(node.ok(&read).unwrap(), "old\nnew\n");
+    volume.unmount_and_detach("node0");
+    volume.delete();
+}
+
+#[test]
+fn rule_04_an_attach_by_hand_after_a_boot_keeps_the_node_away_and_ends_its_mount() {
+    let mut fleet = write_by_hand_after_a_boot();
+    let storage = fleet.vm("storage0");
+    fleet.start_storage();
+    assert_withheld(storage);
+    storage.ok(&format!("{DRIVER} detach {ID}")).unwrap();
+    assert_mount_ends(&fleet);
+    fleet.assert_clean();
+}
+
+#[test]
+fn slow_upgrade_an_older_agent_ends_a_mount_by_the_record_of_an_attach_by_hand() {
+    let mut fleet = write_by_hand_after_a_boot();
+    let storage = fleet.vm("storage0");
+    storage.ok(&format!("{DRIVER} detach {ID}")).unwrap();
+    let _earlier = EarlierDriver::install(lab(), "ab42570").unwrap();
+    fleet.start_storage();
+    assert!(runs_on(storage).unwrap());
+    assert_mount_ends(&fleet);
+}
+
+#[test]
+fn rule_04_a_restored_store_gives_no_node_the_volume_of_a_pod_on_the_storage_host() {
+    for fs_type in ["ext4", RAW] {
+        let mut fleet = Fleet::fresh();
+        let storage = fleet.vm("storage0");
+        let volume = fleet.create(&Wanted::named(ID).fs(fs_type));
+        volume.attach_and_mount("node0");
+        let back_up = format!("cp -aT {STORE} /var/tmp/backup");
+        storage.ok(&back_up).unwrap();
+        volume.unmount_and_detach("node0");
+        volume.attach_and_mount("storage0");
+        let pod = format!(
+            "exec 3< {}; touch /run/opened; sleep infinity",
+            volume.target()
+        );
+        let pod = storage.spawn(&pod).unwrap();
+        SOON.until_ok(storage, "rm /run/opened && zpool sync");
+
+        fleet.storage.stop().unwrap();
+        let restore = format!("rm -r {STORE} && mv /var/tmp/backup {STORE}");
+        storage.ok(&restore).unwrap();
+        fleet.start_storage();
+        assert_withheld(storage);
+
+        pod.stop().unwrap();
+        let volume = volume_of(&fleet, fs_type);
+        retry_while_busy(|| volume.unpublish("storage0"));
+        retry_while_busy(|| volume.unstage("storage0"));
+        SOON.until_ok(storage, IS_EXPORTED);
+        volume.attach_and_mount("node0");
+        volume.unmount_and_detach("node0");
+        volume.delete();
+        fleet.assert_clean();
+    }
+}
