@@ -30,7 +30,7 @@ pub struct Annotations {
         skip_serializing_if = "Option::is_none"
     )]
     pub destroy_data: Option<String>,
-    /// When CreateVolume has asked for this Volume. An object that is restored or adopted later has no such time near its creation.
+    /// When CSI has asked for this Volume or Snapshot. An object that is restored or adopted later has no such time near its creation.
     #[serde(
         rename = "zfs.csi.randomvariable.co.uk/requested-at",
         skip_serializing_if = "Option::is_none"

@@ -16,7 +16,7 @@ use crate::model::quote;
 use crate::model::snapshot::{Snapshot, SnapshotState};
 use crate::model::volume::Volume;
 use crate::ops::Timeline;
-use crate::store::{Objects, Store};
+use crate::store::{Objects, Store, time};
 
 impl<S: Store> Controller<S> {
     /// Takes a snapshot, or returns the existing one.
@@ -133,6 +133,7 @@ impl<S: Store> Controller<S> {
                 break;
             }
         }
+        snapshot.metadata.annotations.requested_at = Some(time::now());
         let written = create_or_get(snapshots, snapshot, deadline).await?;
         wanted.check_matches(&written)?;
         Ok(written)

@@ -38,7 +38,7 @@ fn of_snapshot(snapshot: &Snapshot) -> Option<&str> {
     snapshot.status.was_ready.then_some(YES)
 }
 
-/// What happens to the objects that have data and no mark when they are listed.
+/// What happens to the objects from before an upgrade that have data when they are listed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Unmarked {
     Wait,
@@ -68,7 +68,9 @@ async fn list_and_watch<T: Object>(
     let mut outcome = Ok(());
     for object in objects.cached().await? {
         let metadata = object.metadata();
-        if unmarked == Unmarked::Wait && mark(&object).is_some() && !metadata.had_data() {
+        // Only a controller that knows the marks writes this annotation.
+        let is_from_before = metadata.annotations.requested_at.is_none() && !metadata.had_data();
+        if unmarked == Unmarked::Wait && mark(&object).is_some() && is_from_before {
             waiting.insert(metadata.uid.clone());
         } else {
             outcome = outcome.and(write(objects, &*object, mark).await);
@@ -109,6 +111,26 @@ mod tests {
     use crate::controller::wait::{delete_and_wait, wait_until};
     use crate::store::conformance::volume;
     use crate::store::dir::DirStore;
+
+    #[tokio::test]
+    async fn rule_15_a_volume_that_became_ready_while_no_controller_ran_is_guarded_at_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Arc::new(DirStore::open(folder.path()).unwrap());
+        let mut wanted = volume("new");
+        wanted.metadata.annotations.requested_at = Some(store::time::now());
+        let mut ready = store.volumes().create(wanted).await.unwrap();
+        ready.status.was_ready = true;
+        ready.status.device_guid = Some("0a".repeat(16));
+        store.volumes().update_status(ready).await.unwrap();
+
+        let mut watch = store.volumes().watch(Some("new"));
+        tokio::spawn(mark_data(store.clone()));
+        let deadline = (Instant::now() + ROLLOUT / 10).into_std();
+        let guarded = |v: Option<&Volume>| v.filter(|v| v.keeps_data()).map(|_| Ok(()));
+        wait_until(&mut watch, None, deadline, "has no mark", guarded)
+            .await
+            .unwrap();
+    }
 
     #[tokio::test]
     async fn rule_15_an_existing_volume_is_guarded_until_the_controller_deletes_it() {
