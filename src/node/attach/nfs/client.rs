@@ -1,6 +1,6 @@
 //! Mounts volumes with the kernel's NFS client, and checks whether an existing mount still works.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -58,8 +58,18 @@ pub(super) fn mount(stage: &Stage<'_, SharedTarget>) -> Result<(), Error> {
         }
         None => return Err(no_answer(&staging.path)),
     };
+    avoid_local_io(&stage.node.config.roots.sys, server.ip());
     staging.make_directory()?;
     Ok(mount::attach(&tree, staging.parent.as_fd(), &staging.name)?)
+}
+
+/// With LOCALIO, a pod on the storage host would bypass the server and its fences. The agent turns that off too, but only some seconds after
+/// the first mount has loaded the module.
+fn avoid_local_io(sys: &Path, server: IpAddr) {
+    let is_on_this_host = UdpSocket::bind((server, 0)).is_ok();
+    if is_on_this_host && let Err(error) = nfs::turn_off_local_io(sys) {
+        tracing::debug!(%error, "LOCALIO is left to the agent");
+    }
 }
 
 /// Sets a separate NFS client identity for each server address. With a single identity, Linux detects that two addresses lead to the same
@@ -183,6 +193,18 @@ fn explain(server: SocketAddr, error: &SysError, has_flags: bool) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rule_04_only_a_mount_from_this_host_turns_local_io_off() {
+        let sys = tempfile::tempdir().unwrap();
+        let setting = sys.path().join("module/nfs/parameters/localio_enabled");
+        std::fs::create_dir_all(setting.parent().unwrap()).unwrap();
+        std::fs::write(&setting, "Y").unwrap();
+        for (server, expected) in [([192, 0, 2, 1], "Y"), ([127, 0, 0, 1], "N")] {
+            avoid_local_io(sys.path(), server.into());
+            assert_eq!(std::fs::read_to_string(&setting).unwrap(), expected);
+        }
+    }
 
     #[test]
     fn an_ipv6_address_has_brackets_only_in_the_source() {
