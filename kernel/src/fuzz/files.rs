@@ -262,7 +262,20 @@ pub fn procfs(data: &[u8]) {
         write(proc, "spl/kstat/zfs/dbgmsg", data);
         let (present, answered) = (8, 7);
         let counts = zfs::Counts { present, answered };
-        zfs::rewinds_since_set(proc, "tank/csi", "my:count", counts);
+        let log = zfs::DebugLog::since_set(proc, "tank/csi", "my:count", counts);
+        let mut history = zfs::HistorySearch::since_set("tank/csi", "my:count");
+        let text = String::from_utf8_lossy(data).into_owned();
+        for operation in ["set", "clone swap", "open"] {
+            let (operation, dataset, detail) = (operation.into(), text.clone(), text.clone());
+            history.read(&zfs::HistoryRecord::Change {
+                txg: 1,
+                operation,
+                dataset,
+                detail,
+            });
+        }
+        history.read(&zfs::HistoryRecord::Command(text));
+        history.with(log);
         write(proc, "spl/kstat/zfs/tank/objset-0x36", data);
         zfs::active_datasets(proc);
         write(proc, "diskstats", data);

@@ -31,6 +31,7 @@ mod error;
 mod event;
 mod ffi;
 mod flush_defect;
+mod history;
 mod import;
 mod keys;
 mod listing;
@@ -67,12 +68,13 @@ pub use dataset::{
 };
 pub use event::PoolEvent;
 pub use flush_defect::FlushDefect;
+pub use history::HistoryRecord;
 pub use import::{Label, LastHost, host_id};
 pub use keys::{Encryption, KeyUser, WrappingKey};
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};
 pub use progress::{ZvolThreads, unwritten_group};
 pub use records::{Record, Records, ZVOL_DATA};
-pub use rewinds::{Counts, Rewinds, rewinds_since_set};
+pub use rewinds::{Counts, DebugLog, HistorySearch, Rewinds};
 pub use snapshot::{Destroy, Snapshot, SnapshotAndClones};
 pub use stream::ResumePoint;
 

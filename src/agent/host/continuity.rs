@@ -54,8 +54,10 @@ pub trait Continuity {
     fn read_progress(&self, pool: &str) -> Result<Option<u64>, Failure>;
     /// Writes that counter, and waits without a limit until it is on disk. Fails instead if the pool is seen to hang.
     fn write_progress(&self, pool: &str, count: u64) -> Result<(), Failure>;
-    /// What this host is known to have taken back in the pool since that counter was last written.
-    fn rewinds(&self, pool: &str, counts: Counts) -> Rewinds;
+    /// What is known to have been taken back in the pool since that counter was last written.
+    fn rewinds(&self, pool: &str, guid: u64, counts: Counts) -> Result<Rewinds, Failure>;
+    /// Lets later searches for rewinds skip the pool's history up to now. This can take long the first time.
+    fn skip_history(&self, pool: &str, guid: u64) -> Result<(), Failure>;
     /// Waits for the replay of a dataset's log. If that has failed, returns whether one of these admissions was already there when this
     /// was first asked. They are named as in the record of ended ones.
     fn predates_failed_replay(

@@ -155,8 +155,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             present,
             answered: answered.unwrap_or(u64::MAX),
         });
-        let rewinds = counts.map(|counts| self.host.rewinds(pool, counts));
-        let rewinds = rewinds.unwrap_or_default();
+        let rewinds = counts.map(|counts| self.host.rewinds(pool, guid, counts));
+        let rewinds = rewinds.transpose()?.unwrap_or_default();
         let (mut written, mut has_declared) = (None, true);
         if let Some(cause) = self.find_loss(pool, found, &stored, rewinds.of_pool)? {
             tracing::warn!("{cause}: the mounts of its volumes are ended");
@@ -316,6 +316,11 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 None => known.last_rise = None,
             }
         });
+        if written.is_some()
+            && let Err(error) = self.host.skip_history(pool, guid)
+        {
+            tracing::warn!(%error, pool, "the history of the pool, which shows rewinds, was not followed to its end: it is tried again");
+        }
     }
 }
 

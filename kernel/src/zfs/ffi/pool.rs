@@ -13,6 +13,7 @@ functions!(Functions {
     fn zpool_get_name(*mut c_void) -> *const c_char;
     fn zpool_get_config(*mut c_void, *mut *mut c_void) -> *mut c_void;
     fn zpool_get_state_str(*mut c_void) -> *const c_char;
+    fn zpool_get_history(*mut c_void, *mut *mut c_void, *mut u64, *mut c_int) -> c_int;
     fn zpool_name_to_prop(*const c_char) -> c_int;
     fn zpool_get_prop_int(*mut c_void, c_int, *mut c_int) -> u64;
     fn zpool_state_to_name(c_int, c_int) -> *const c_char;
@@ -30,6 +31,14 @@ impl Handle {
             None => Err(self.failure()),
         }
     }
+}
+
+/// About 1 MiB of a pool's history.
+pub(in crate::zfs) struct HistoryPart {
+    pub(in crate::zfs) list: Option<NvList>,
+    /// The offset of the next part.
+    pub(in crate::zfs) end: u64,
+    pub(in crate::zfs) is_last: bool,
 }
 
 /// `zpool_handle_t`.
@@ -69,6 +78,28 @@ impl<'h> PoolHandle<'h> {
     pub(in crate::zfs) fn health(&self) -> Option<String> {
         // SAFETY: the handle is live; the string is a constant.
         text(unsafe { (self.functions().zpool_get_state_str)(self.raw.as_ptr()) })
+    }
+
+    /// The part of the history that begins at `offset`.
+    pub(in crate::zfs) fn history(&self, mut offset: u64) -> Result<HistoryPart, Failure> {
+        let (mut list, mut is_last) = (std::ptr::null_mut(), 0);
+        let get = self.functions().zpool_get_history;
+        // SAFETY: the handle is live, and the pointers are used during this call only.
+        let code = unsafe {
+            get(
+                self.raw.as_ptr(),
+                &raw mut list,
+                &raw mut offset,
+                &raw mut is_last,
+            )
+        };
+        self.handle.outcome(code)?;
+        Ok(HistoryPart {
+            // SAFETY: the call transfers ownership of the list to us.
+            list: unsafe { NvList::from_raw(self.handle.libraries(), list) },
+            end: offset,
+            is_last: is_last != 0,
+        })
     }
 
     /// The value of a numeric property, which is 0 when the pool does not know it; `None` when the

@@ -1,21 +1,11 @@
-//! Finds imports that have discarded a pool's newest transaction groups (`zpool import -F` or `-T`), and rollbacks of its datasets.
-//!
-//! No property shows that. But ZFS' debug log does, until a reboot or 4 MiB of newer messages. The messages are those of
+//! Rewinds and rollbacks in ZFS' debug log, which has them until a reboot or 4 MiB of newer messages. The messages are those of
 //! `spa_import`, `spa_load_retry`, `spa_load_impl` and `spa_history_log_sync`.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
-/// What has gone back to an older state in a pool.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rewinds {
-    /// Whether the whole pool has.
-    pub of_pool: bool,
-    /// The datasets that were rolled back to a snapshot.
-    pub of_datasets: BTreeSet<String>,
-}
+use super::Rewinds;
 
 /// Values of a property that only rises.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,15 +16,27 @@ pub struct Counts {
     pub answered: u64,
 }
 
-/// What this kernel has taken back in the pool of a dataset since a counter, which is a property of that dataset, was last set. Nothing if
-/// the log cannot be read.
-pub fn rewinds_since_set(proc: &Path, dataset: &str, property: &str, counts: Counts) -> Rewinds {
-    let read = || {
-        let log = File::open(proc.join("spl/kstat/zfs/dbgmsg"))?;
-        search(BufReader::new(log), dataset, property, counts)
-    };
-    // A read fails if ZFS drops the messages that are being read.
-    read().or_else(|_| read()).unwrap_or_default()
+/// What the log shows of a pool since a counter, which is a property of one of its datasets, was last set.
+#[derive(Debug, Default)]
+pub struct DebugLog {
+    /// What this kernel has taken back.
+    pub rewinds: Rewinds,
+    /// Whether the log goes back that far, and the pool has stayed on this host.
+    pub is_complete: bool,
+    /// The first transaction groups of the imports that were allowed to rewind the pool.
+    pub(super) recoveries: Vec<u64>,
+}
+
+impl DebugLog {
+    /// Shows nothing if the log cannot be read.
+    pub fn since_set(proc: &Path, dataset: &str, property: &str, counts: Counts) -> Self {
+        let read = || {
+            let log = File::open(proc.join("spl/kstat/zfs/dbgmsg"))?;
+            search(BufReader::new(log), dataset, property, counts)
+        };
+        // A read fails if ZFS drops the messages that are being read.
+        read().or_else(|_| read()).unwrap_or_default()
+    }
 }
 
 /// What is known of the pool's last import.
@@ -48,12 +50,18 @@ struct Import {
     has_written: bool,
 }
 
-fn search(log: impl BufRead, dataset: &str, property: &str, counts: Counts) -> io::Result<Rewinds> {
+fn search(
+    log: impl BufRead,
+    dataset: &str,
+    property: &str,
+    counts: Counts,
+) -> io::Result<DebugLog> {
     let pool = dataset.split('/').next().unwrap_or(dataset);
     let of_pool = format!("spa_load({pool},");
     let mut import = Import::default();
     let mut found = Rewinds::default();
     let mut last_count: Option<u64> = None;
+    let (mut is_complete, mut recoveries) = (false, Vec::new());
     for line in log.split(b'\n') {
         let line = line?;
         let line = String::from_utf8_lossy(&line);
@@ -66,6 +74,7 @@ fn search(log: impl BufRead, dataset: &str, property: &str, counts: Counts) -> i
                 if call == "spa_import:" && last_count.take().is_some_and(|n| n < counts.present) {
                     found.of_datasets.clear();
                 }
+                is_complete &= call != "spa_import:";
                 let is_recovery = call == "spa_import:" && !rest.is_empty();
                 import = Import {
                     may_rewind: is_recovery,
@@ -78,11 +87,15 @@ fn search(log: impl BufRead, dataset: &str, property: &str, counts: Counts) -> i
             }
             [load, _, _, "LOADED"] if load == of_pool => import.is_loaded = true,
             // This entry of a pool's history does not name the pool.
-            ["txg", _, "open", "pool", ..] => import.has_written = true,
+            ["txg", txg, "open", "pool", ..] => {
+                import.has_written = true;
+                recoveries.extend(txg.parse::<u64>().ok().filter(|_| import.may_rewind));
+            }
             ["txg", _, "set", name, _, _, change]
                 if name == dataset && change.split('=').next() == Some(property) =>
             {
                 found.of_pool = false;
+                is_complete = true;
                 last_count = change.rsplit('=').next().and_then(|n| n.parse().ok());
                 if last_count.is_none_or(|count| count <= counts.answered) {
                     found.of_datasets.clear();
@@ -104,7 +117,11 @@ fn search(log: impl BufRead, dataset: &str, property: &str, counts: Counts) -> i
             import = Import::default();
         }
     }
-    Ok(found)
+    Ok(DebugLog {
+        rewinds: found,
+        is_complete,
+        recoveries,
+    })
 }
 
 #[cfg(test)]
@@ -126,6 +143,10 @@ mod tests {
     }
 
     fn rewinds(dataset: &str, messages: &[&str], present: u64, answered: u64) -> Rewinds {
+        read(dataset, messages, present, answered).rewinds
+    }
+
+    fn read(dataset: &str, messages: &[&str], present: u64, answered: u64) -> DebugLog {
         let lines = messages
             .iter()
             .map(|message| format!("1798800000   ffff8e0 spa.c:1:f(): {message}\n"));
@@ -140,6 +161,15 @@ mod tests {
         assert!(finds("tank/other", &[TO_GROUP, LOADED, OPEN, SET]));
         assert!(!finds("tank/csi", &[TO_GROUP, LOADED, OPEN, SET]));
         assert!(!finds("tank2/csi", &[TO_GROUP, LOADED, OPEN]));
+    }
+
+    #[test]
+    fn the_log_is_complete_from_a_count_to_the_next_import() {
+        let read = |messages| read("tank/csi", messages, 7, 7);
+        assert!(read(&[PLAIN, SET, LOOK]).is_complete);
+        assert!(!read(&[ROLLBACK]).is_complete);
+        let log = read(&[SET, RECOVER, LOADED, OPEN]);
+        assert_eq!((log.is_complete, log.recoveries), (false, vec![93]));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::zfs::{self, Counts, Rewinds, Vdev};
+use zvolt_kernel::zfs::{self, Counts, DebugLog, HistorySearch, Rewinds, Vdev};
 
 use super::KernelHost;
 use super::nfs::{RUN, check_clients};
@@ -20,6 +20,10 @@ use crate::ops::Locked as _;
 
 /// The user property with the counter, without its prefix.
 pub(super) const PROGRESS: &str = "progress";
+/// The user property that says from where on the pool's history is searched for rewinds, as `GUID:OFFSET`.
+pub(super) const HISTORY: &str = "history";
+/// That offset is written when the history has grown by so many bytes.
+const HISTORY_STEP: u64 = 256 << 10;
 /// How long ZFS may take to describe a pool's devices.
 const ACTIVITY_LIMIT: Duration = Duration::from_secs(5);
 /// How long a write of the counter waits for the transaction group before it, and how often it looks.
@@ -28,35 +32,51 @@ const GROUP_PAUSE: Duration = Duration::from_millis(250);
 
 impl Continuity for KernelHost {
     fn read_progress(&self, pool: &str) -> Result<Option<u64>, Failure> {
-        match self.zfs.properties(&names::container(pool)) {
-            Ok(found) => Ok(found
-                .get(&property_name(PROGRESS))
-                .and_then(|text| text.parse().ok())),
-            Err(zfs::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(Failure::kernel(error)),
-        }
+        let text = self.property_of_container(pool, PROGRESS)?;
+        Ok(text.and_then(|text| text.parse().ok()))
     }
 
     fn write_progress(&self, pool: &str, count: u64) -> Result<(), Failure> {
-        await_unwritten_group(pool)?;
-        let zfs = self.zfs.with_deadline(Instant::now() + WRITE_LIMIT);
-        let written = zfs.set_property(
-            &names::container(pool),
-            &property_name(PROGRESS),
-            &count.to_string(),
-        );
-        written.map_err(zfs_failure)?;
+        self.set_on_container(pool, PROGRESS, &count.to_string())?;
         self.host_events.send(HostEvent::Progress);
         Ok(())
     }
 
-    fn rewinds(&self, pool: &str, counts: Counts) -> Rewinds {
-        zfs::rewinds_since_set(
-            Path::new("/proc"),
-            &names::container(pool),
-            &property_name(PROGRESS),
-            counts,
-        )
+    fn rewinds(&self, pool: &str, guid: u64, counts: Counts) -> Result<Rewinds, Failure> {
+        let (container, property) = (names::container(pool), property_name(PROGRESS));
+        let log = DebugLog::since_set(Path::new("/proc"), &container, &property, counts);
+        let mut history = HistorySearch::since_set(&container, &property);
+        if !log.is_complete
+            && let Some(offset) = self.history_offset(pool, guid)?
+        {
+            match self
+                .zfs
+                .read_history(pool, offset, |record| history.read(&record))
+            {
+                Ok(_) => {}
+                Err(error @ (zfs::Error::Stuck { .. } | zfs::Error::Suspended { .. })) => {
+                    return Err(zfs_failure(error));
+                }
+                // A damaged history must not keep the volumes from their nodes. What was read of it may have been answered since.
+                Err(error) => {
+                    tracing::warn!(%error, pool, "the history of the pool cannot be read, so a rewind can go unnoticed");
+                    return Ok(log.rewinds);
+                }
+            }
+        }
+        Ok(history.with(log))
+    }
+
+    fn skip_history(&self, pool: &str, guid: u64) -> Result<(), Failure> {
+        let stored = self.history_offset(pool, guid)?;
+        let end = self
+            .zfs
+            .read_history(pool, stored.unwrap_or_default(), drop);
+        let end = end.map_err(zfs_failure)?;
+        if stored.is_some_and(|offset| end < offset.saturating_add(HISTORY_STEP)) {
+            return Ok(());
+        }
+        self.set_on_container(pool, HISTORY, &format!("{guid}:{end}"))
     }
 
     fn predates_failed_replay(
@@ -97,6 +117,29 @@ impl Continuity for KernelHost {
 
     fn await_ended(&self, dataset: &str, deadline: Instant) -> FenceRecord {
         self.ended_admissions.wait_for(dataset, deadline)
+    }
+}
+
+impl KernelHost {
+    /// An offset that came from another pool, as with `zfs send --props`, does not count.
+    fn history_offset(&self, pool: &str, guid: u64) -> Result<Option<u64>, Failure> {
+        let text = self.property_of_container(pool, HISTORY)?;
+        Ok(text.and_then(|text| text.strip_prefix(&format!("{guid}:"))?.parse().ok()))
+    }
+
+    fn property_of_container(&self, pool: &str, key: &str) -> Result<Option<String>, Failure> {
+        match self.zfs.properties(&names::container(pool)) {
+            Ok(mut found) => Ok(found.remove(&property_name(key))),
+            Err(zfs::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(Failure::kernel(error)),
+        }
+    }
+
+    fn set_on_container(&self, pool: &str, key: &str, value: &str) -> Result<(), Failure> {
+        await_unwritten_group(pool)?;
+        let zfs = self.zfs.with_deadline(Instant::now() + WRITE_LIMIT);
+        zfs.set_property(&names::container(pool), &property_name(key), value)
+            .map_err(zfs_failure)
     }
 }
 

@@ -20,7 +20,7 @@ use zvolt_kernel::attr;
 use zvolt_kernel::net::{self, Connection, OwnAddress};
 use zvolt_kernel::zfs::{Error as ZfsError, FlushDefect, PoolEvent, Zfs};
 
-use self::continuity::PROGRESS;
+use self::continuity::{HISTORY, PROGRESS};
 use self::keys::KeyJobs;
 use self::nfs::RUN;
 use self::nfs::server::KernelServer;
@@ -89,6 +89,7 @@ fn forward_pool_events(
                 let (pool, count) = (pool_of(&dataset).to_owned(), value.parse().unwrap_or_default());
                 host_events.send(HostEvent::Counted { pool, count });
             }
+            Ok(PoolEvent::UserPropertySet { property, .. }) if property == property_name(HISTORY) => {}
             Ok(PoolEvent::History | PoolEvent::UserPropertySet { .. }) => {
                 host_events.send(HostEvent::Datasets);
             }

@@ -47,7 +47,7 @@ impl Continuity for SimHost {
         Ok(())
     }
 
-    fn rewinds(&self, _pool: &str, counts: Counts) -> Rewinds {
+    fn rewinds(&self, _pool: &str, _guid: u64, counts: Counts) -> Result<Rewinds, Failure> {
         self.run_check();
         let continuity = self.continuity.lock().unwrap();
         let mut rewinds = continuity.rewinds.clone();
@@ -56,7 +56,11 @@ impl Continuity for SimHost {
                 rewinds.of_datasets.insert(dataset.clone());
             }
         }
-        rewinds
+        Ok(rewinds)
+    }
+
+    fn skip_history(&self, _pool: &str, _guid: u64) -> Result<(), Failure> {
+        Ok(())
     }
 
     fn predates_failed_replay(

@@ -7,6 +7,7 @@ mod from_release;
 mod mixed_versions;
 pub(crate) mod postgres;
 mod rewinds;
+mod rewound_pools;
 
 use std::collections::HashMap;
 

@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
-use zvolt_lab::durability::{Case, FailingReplay, Writer};
+use zvolt_lab::durability::{Case, FailingReplay};
 use zvolt_lab::earlier::{EarlierDriver, runs_on};
-use zvolt_lab::fleet::{STORE, scrub};
+use zvolt_lab::fleet::STORE;
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 
-use super::{Outage, health, start_writers, volume_of};
+use super::{Outage, start_writers, volume_of};
 use crate::fleet::{Fleet, SOON, TestVolume, lab, retry_while_busy};
 
-const PATIENCE: Duration = Duration::from_secs(180);
+pub(super) const PATIENCE: Duration = Duration::from_secs(180);
 
 /// Waits until the agent has replaced the admissions of a volume for this cause.
-fn wait_for_loss(storage: &Vm, id: &str, cause: &str) {
+pub(super) fn wait_for_loss(storage: &Vm, id: &str, cause: &str) {
     SOON.until_ok(
         storage,
         &format!("grep '{cause}.*which was found' {STORE}/volumes/{id}.json"),
@@ -65,7 +65,7 @@ fn rule_14_a_rollback_ends_the_mounts_of_its_volume() {
 }
 
 /// Writes a block to a raw volume on node0, past its cache.
-fn write_to(volume: &TestVolume<'_>) -> anyhow::Result<String> {
+pub(super) fn write_to(volume: &TestVolume<'_>) -> anyhow::Result<String> {
     let device = volume.target();
     lab().vm("node0").ok(&format!(
         "dd if=/dev/zero of={device} bs=4k count=1 oflag=direct conv=fsync"
@@ -334,112 +334,4 @@ fn rule_14_mounts_end_if_zfs_cannot_replay_their_log() {
     fleet.assert_clean();
     // Later agents would read this log record by record, and exceed the limit of their system calls.
     storage.ok("dmesg --clear").unwrap();
-}
-
-/// Pools in files. Each has a log device, and is not imported at a boot.
-struct FilePools(&'static Vm);
-
-impl FilePools {
-    const NAMES: [&str; 5] = ["intact", "rewound", "recovered", "logless", "declared"];
-
-    fn create(storage: &'static Vm) -> Self {
-        let pools = Self(storage);
-        for name in Self::NAMES {
-            let file = format!("/var/tmp/rewinds/{name}");
-            let create = format!(
-                "mkdir -p /var/tmp/rewinds && truncate -s 2G {file} && truncate -s 64M {file}.log && \
-                 zpool create -f -o cachefile=none -O mountpoint=none {name} {file} log {file}.log"
-            );
-            storage.ok(&create).unwrap();
-        }
-        pools
-    }
-}
-
-impl Drop for FilePools {
-    fn drop(&mut self) {
-        let _ = scrub(self.0);
-        let names = Self::NAMES.join(" ");
-        let _ = self.0.run(&format!(
-            "for pool in {names}; do zpool destroy -f $pool; done; rm -r /var/tmp/rewinds"
-        ));
-    }
-}
-
-#[test]
-fn slow_rule_14_mounts_end_only_in_the_pools_that_come_back_older() {
-    let mut fleet = Fleet::fresh();
-    let storage = fleet.vm("storage0");
-    let _pools = FilePools::create(storage);
-    let writers = FilePools::NAMES.map(|pool| {
-        let volume = fleet.create(&Wanted::named(pool).parameter("pool", pool));
-        volume.attach_and_mount("node0");
-        Writer::start(fleet.vm("node0"), &volume.id, &volume.target()).unwrap()
-    });
-    let count = "zfs get -Ho value zfs.csi.randomvariable.co.uk:progress rewound/csi";
-    let before = storage.ok(count).unwrap();
-    storage.ok("zpool checkpoint rewound").unwrap();
-    let is_stored = format!(
-        "count=$({count}) && [ $count -gt {} ] && cat {STORE}/storagenodes/*.json | tr -d ' \\n\"' | \
-         grep guid:$(zpool get -Ho value guid rewound),count:$count,",
-        before.trim()
-    );
-    SOON.until_ok(storage, &is_stored);
-    // The checkpoint has raised the counters of all pools. That must not be in the transaction group which a rewind discards.
-    let more_groups = "for n in 1 2 3 4; do zfs set test:n=$n recovered; done; sync";
-    storage.ok(more_groups).unwrap();
-
-    Outage::PowerCut.happen(storage);
-    let import = "zpool import -f -o cachefile=none -d /var/tmp/rewinds";
-    // Goes back by one transaction group, which the counter does not show.
-    let rewind = |pool| {
-        let newest = format!(
-            "zdb -lu /var/tmp/rewinds/{pool} | awk '$1 == \"txg\" {{ print $3 }}' | sort -n | tail -1"
-        );
-        format!("-T $(( $({newest}) - 1 )) {pool}")
-    };
-    let only_look = format!(
-        "{import} -o readonly=on {} && zpool export intact",
-        rewind("intact")
-    );
-    let recovered = rewind("recovered");
-    storage.ok(&only_look).unwrap();
-    fleet.start_storage();
-    storage
-        .ok("zvolt pool caches-lost intact && zvolt pool caches-lost declared --yes")
-        .unwrap();
-    storage
-        .ok(&format!(
-            "rm /var/tmp/rewinds/logless.log && {import} -F intact && {import} --rewind-to-checkpoint rewound && \
-             {import} {recovered} && {import} -m logless && {import} declared"
-        ))
-        .unwrap();
-    wait_for_loss(storage, "rewound", "older state");
-    wait_for_loss(storage, "recovered", "older state");
-    wait_for_loss(storage, "logless", "without its log device");
-    wait_for_loss(storage, "declared", "declared lost");
-    // A loss is found only once.
-    let namespace = format!("grep -i nsid {STORE}/volumes/recovered.json");
-    let replaced = storage.ok(&namespace).unwrap();
-    fleet.storage.stop().unwrap();
-    fleet.start_storage();
-    assert_eq!(storage.ok(&namespace).unwrap(), replaced);
-    for (id, mut writer) in FilePools::NAMES.into_iter().zip(writers) {
-        assert_eq!(writer.advance(PATIENCE).unwrap(), id == "intact", "{id}");
-        assert_eq!(
-            health(&fleet, id).contains(&"WriteCacheLost".into()),
-            id != "intact",
-            "{id}"
-        );
-        let written = writer.stop().unwrap();
-        let volume = volume_of(&fleet, Case::new("ext4", "", "pooled"), id);
-        volume.unpublish("node0").unwrap();
-        retry_while_busy(|| volume.unstage("node0"));
-        volume.detach("node0").unwrap();
-        volume.attach_and_mount("node1");
-        written.check(fleet.vm("node1"), &volume.target()).unwrap();
-        volume.unmount_and_detach("node1");
-        volume.delete();
-    }
-    fleet.assert_clean();
 }

@@ -92,8 +92,12 @@ impl Continuity for SimHost {
     }
 
     /// A simulated pool goes back by its disks, of which its host sees nothing.
-    fn rewinds(&self, _pool: &str, _counts: Counts) -> Rewinds {
-        Rewinds::default()
+    fn rewinds(&self, _pool: &str, _guid: u64, _counts: Counts) -> Result<Rewinds, Failure> {
+        Ok(Rewinds::default())
+    }
+
+    fn skip_history(&self, _pool: &str, _guid: u64) -> Result<(), Failure> {
+        Ok(())
     }
 
     fn predates_failed_replay(
