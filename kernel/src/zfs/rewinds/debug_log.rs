@@ -1,5 +1,5 @@
 //! Rewinds and rollbacks in ZFS' debug log, which has them until a reboot or 4 MiB of newer messages. The messages are those of
-//! `spa_import`, `spa_load_retry`, `spa_load_impl` and `spa_history_log_sync`.
+//! `spa_import`, `spa_load_retry`, `spa_load_impl`, `spa_async_request` and `spa_history_log_sync`.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -86,9 +86,12 @@ fn search(
                 import.takes_older_state = import.may_rewind
             }
             [load, _, _, "LOADED"] if load == of_pool => import.is_loaded = true,
+            // Only an import that writes asks for an update of the configuration.
+            [spa, "async", "request", "task=1"] if spa.strip_prefix("spa=") == Some(pool) => {
+                import.has_written = true
+            }
             // This entry of a pool's history does not name the pool.
             ["txg", txg, "open", "pool", ..] => {
-                import.has_written = true;
                 recoveries.extend(txg.parse::<u64>().ok().filter(|_| import.may_rewind));
             }
             ["txg", _, "set", name, _, _, change]
@@ -134,6 +137,7 @@ mod tests {
     const TO_GROUP: &str = "spa_import: importing tank, max_txg=90 (RECOVERY MODE)";
     const RETRY: &str = "spa_load(tank, config untrusted): spa_load_retry: rewind, max txg: 91";
     const LOADED: &str = "spa_load(tank, config trusted): LOADED";
+    const WRITES: &str = "spa=tank async request task=1";
     const OPEN: &str = "txg 93 open pool version 5000; software version zfs-2.3.9";
     const SET: &str = "txg 95 set tank/csi (id 54) my:count=7";
     const ROLLBACK: &str = "txg 96 clone swap tank/disk/%rollback (id 61) parent=disk";
@@ -156,11 +160,14 @@ mod tests {
 
     #[test]
     fn a_rewind_counts_until_the_property_is_set() {
-        assert!(finds("tank/csi", &[SET, RECOVER, RETRY, LOADED, OPEN]));
-        assert!(finds("tank/csi", &[TO_GROUP, OPEN, LOADED, PLAIN, LOADED]));
-        assert!(finds("tank/other", &[TO_GROUP, LOADED, OPEN, SET]));
-        assert!(!finds("tank/csi", &[TO_GROUP, LOADED, OPEN, SET]));
-        assert!(!finds("tank2/csi", &[TO_GROUP, LOADED, OPEN]));
+        assert!(finds("tank/csi", &[SET, RECOVER, RETRY, LOADED, WRITES]));
+        assert!(finds(
+            "tank/csi",
+            &[TO_GROUP, WRITES, LOADED, PLAIN, LOADED]
+        ));
+        assert!(finds("tank/other", &[TO_GROUP, LOADED, WRITES, SET]));
+        assert!(!finds("tank/csi", &[TO_GROUP, LOADED, WRITES, SET]));
+        assert!(!finds("tank2/csi", &[TO_GROUP, LOADED, WRITES]));
     }
 
     #[test]
@@ -168,7 +175,7 @@ mod tests {
         let read = |messages| read("tank/csi", messages, 7, 7);
         assert!(read(&[PLAIN, SET, LOOK]).is_complete);
         assert!(!read(&[ROLLBACK]).is_complete);
-        let log = read(&[SET, RECOVER, LOADED, OPEN]);
+        let log = read(&[SET, RECOVER, WRITES, LOADED, OPEN]);
         assert_eq!((log.is_complete, log.recoveries), (false, vec![93]));
     }
 
@@ -208,14 +215,15 @@ mod tests {
     #[test]
     fn an_import_that_needs_no_rewind_fails_or_only_reads_is_none() {
         for messages in [
-            [RECOVER, LOADED, OPEN].as_slice(),
-            &[PLAIN, RETRY, LOADED, OPEN],
-            &[TO_GROUP, RETRY, OPEN, LOOK, LOADED],
-            &[TO_GROUP, LOADED, PLAIN, LOADED, OPEN],
+            [RECOVER, LOADED, WRITES].as_slice(),
+            &[PLAIN, RETRY, LOADED, WRITES],
+            &[TO_GROUP, RETRY, WRITES, LOOK, LOADED],
+            &[TO_GROUP, LOADED, PLAIN, LOADED, WRITES],
+            &[TO_GROUP, LOADED, "spa=other async request task=1", OPEN],
             &[
                 &format!("command: zfs set a:b=f(): {TO_GROUP}"),
                 LOADED,
-                OPEN,
+                WRITES,
             ],
         ] {
             assert!(!finds("tank/csi", messages), "{messages:?}");

@@ -85,8 +85,8 @@ fn slow_rule_14_mounts_end_only_in_the_pools_that_come_back_older() {
         .unwrap();
     storage
         .ok(&format!(
-            "rm /var/tmp/rewinds/logless.log && {IMPORT} -F intact && {IMPORT} --rewind-to-checkpoint rewound && \
-             {IMPORT} {recovered} && {IMPORT} -m logless && {IMPORT} declared"
+            "rm /var/tmp/rewinds/logless.log && {IMPORT} declared && {IMPORT} -F intact && \
+             {IMPORT} --rewind-to-checkpoint rewound && {IMPORT} {recovered} && {IMPORT} -m logless"
         ))
         .unwrap();
     wait_for_loss(storage, "rewound", "older state");
