@@ -49,6 +49,7 @@ fn slow_volumes_in_use_move_and_fail_over_between_an_old_and_a_new_agent() {
         assert_closed(volume);
         volume.move_to(OLD);
         volume.assert_gone_from(NEW);
+        volume.delete_snapshot(&volume.snapshot());
         let writer = volume.assert_writes(writer);
         assert_closed(volume);
         (volume, writer)
