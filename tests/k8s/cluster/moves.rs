@@ -2,14 +2,17 @@
 
 use serde_json::{Value, json};
 use zvolt::model::volume::copies::MovePhase;
+use zvolt::model::volume::{Volume, reason};
 use zvolt_bench::job::RAW;
 use zvolt_lab::orchestrator::{SHARED, Wanted};
+use zvolt_lab::wait::{Wait, accept};
 
 use super::fixture::driver_objects;
 use super::two_pools::{kill_after_intent, start};
 use crate::copies::volume::replicated_at;
 use crate::copies::{FIRST, SECOND, WAIT, small};
 use crate::fixture::objects::Objects;
+use crate::plane::plane;
 
 #[test]
 fn volume_move_of_a_mounted_ext4_costs_its_writer_nothing() {
@@ -303,5 +306,39 @@ fn a_promoted_volume_gets_a_snapshot_a_limit_and_a_replica_and_moves() {
     // No controller manager runs here.
     objects.patch(&persistent, &json!({"metadata": {"finalizers": null}}));
     objects.delete(&persistent);
+    hosts.assert_clean();
+}
+
+/// Follows docs/recovery.md, but for a restore that lets the revision of etcd go back.
+#[test]
+fn slow_volume_move_is_found_again_after_a_restore_of_etcd() {
+    let hosts = start();
+    let volume = hosts.create(&small("pvc-moved", "ext4"));
+    volume.attach_and_mount();
+    plane().back_up().unwrap();
+    volume.move_to(SECOND);
+    let newest = volume.write(1);
+
+    hosts.scene("etcd has the volume on its old host again");
+    plane().restore().unwrap();
+    let is_reported = |found: &Option<Box<Volume>>| {
+        let mut conditions = found.iter().flat_map(|v| &v.status.conditions);
+        conditions.any(|c| [reason::NOT_SERVED, reason::DATASET_MISSING].contains(&&*c.reason))
+    };
+    Wait::seconds(360)
+        .every_ms(2000)
+        .until("the old host misses the volume", || {
+            accept(volume.object().map(Box::new), is_reported)
+        });
+    hosts.scene("the failover");
+    hosts.zvolt(
+        FIRST,
+        "volume failover pvc-moved --to depot --host storage1 --yes",
+    );
+    volume.wait_for_arrival(SECOND);
+    volume.assert_served_once();
+    volume.unmount_and_detach();
+    volume.assert_has(&newest);
+    volume.delete();
     hosts.assert_clean();
 }

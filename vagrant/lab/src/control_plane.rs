@@ -87,6 +87,8 @@ struct Request(Action, Sender<Result<()>>);
 enum Action {
     Start,
     KillApiServer,
+    BackUp,
+    Restore,
 }
 
 impl ControlPlane {
@@ -122,6 +124,16 @@ impl ControlPlane {
     /// Starts the API server again at the same address, and waits until it is ready.
     pub fn start_api_server(&self) -> Result<()> {
         self.request(Action::Start)
+    }
+
+    /// Copies the data of etcd. Both servers restart for that.
+    pub fn back_up(&self) -> Result<()> {
+        self.request(Action::BackUp)
+    }
+
+    /// Restarts both servers with the last backup. The revision of etcd goes back too.
+    pub fn restore(&self) -> Result<()> {
+        self.request(Action::Restore)
     }
 
     fn request(&self, action: Action) -> Result<()> {

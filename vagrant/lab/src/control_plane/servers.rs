@@ -44,6 +44,8 @@ impl Servers {
             let outcome = match action {
                 Action::Start => self.start(),
                 Action::KillApiServer => self.kill_api_server(),
+                Action::BackUp => self.copy_data("etcd", "etcd.backup"),
+                Action::Restore => self.copy_data("etcd.backup", "etcd"),
             };
             let _ = answer.send(outcome);
         }
@@ -112,6 +114,21 @@ impl Servers {
         server.kill()?;
         server.wait()?;
         Ok(())
+    }
+
+    /// Replaces one folder of the data with a copy of another, while no server runs.
+    fn copy_data(&mut self, from: &str, to: &str) -> Result<()> {
+        self.kill_api_server()?;
+        let mut etcd = self.etcd.take().context("etcd does not run")?;
+        etcd.kill()?;
+        etcd.wait()?;
+        let [from, to] = [from, to].map(|name| self.settings.data.join(name));
+        if to.exists() {
+            fs::remove_dir_all(&to)?;
+        }
+        let copied = Command::new("cp").arg("-a").args([from, to]).status()?;
+        ensure!(copied.success(), "the data of etcd could not be copied");
+        self.start()
     }
 
     fn spawn(&self, mut command: Command, name: &str) -> Result<Child> {
