@@ -309,7 +309,7 @@ fn a_promoted_volume_gets_a_snapshot_a_limit_and_a_replica_and_moves() {
     hosts.assert_clean();
 }
 
-/// Follows docs/recovery.md, but for a restore that lets the revision of etcd go back.
+/// The failover is that of docs/recovery.md. The restore is a plain copy, so zvolt needs minutes to notice it.
 #[test]
 fn slow_volume_move_is_found_again_after_a_restore_of_etcd() {
     let hosts = start();
