@@ -144,6 +144,10 @@ fn a_full_pool_refuses_writes_snapshots_and_bookmarks(s: &Scene<'_>) {
     s.snapshot("v@1").unwrap();
     s.leave_free(3);
     assert!((4..ZVOL_BLOCKS).any(|at| s.0.write(&s.full("v"), &[(at, 2)].into()).is_err()));
+    // Before ZFS 2.2, writes stop right at the limit, and can leave room for a bookmark.
+    s.must(Change::Sync);
+    s.set("filler", "refreservation", s.get("filler", "available"))
+        .unwrap();
     assert_refused(s.snapshot("v@2"), "NoSpace");
     assert_refused(s.bookmark("v@1"), "NoSpace");
     assert_refused(s.filesystem("a"), "NoSpace");
