@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use rustix::fs::{AtFlags, StatxFlags, getxattr, removexattr, statx};
+use rustix::fs::{AtFlags, StatVfsMountFlags, StatxFlags, fstatvfs, getxattr, removexattr, statx};
 use rustix::io::Errno;
 
 use super::attach::clone_mount;
@@ -23,28 +23,40 @@ pub fn has_xfs_shut_down_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<bool
     }
 }
 
-/// Whether the ext4 on `name` in `parent` has shut down. If its root has extended attributes, this may have to read a block.
+/// Whether the ext4 on `name` in `parent` has shut down. If its root has extended attributes, this may have to read a block. If it has
+/// counted `errors`, this [tries its journal](try_ext4_journal_at).
 ///
 /// In Linux 6.12 it then still answers `statx` and `statfs`, and says `rw`, but refuses to look for an extended attribute
-/// (`ext4_xattr_get`). Some older and newer kernels show an aborted ext4 only in its [options](super::Options).
-pub fn has_ext4_shut_down_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<bool, SysError> {
+/// (`ext4_xattr_get`). Some older and newer kernels show an aborted ext4 only in its [options](super::Options). Later releases of 6.1
+/// do neither, and only refuse transactions.
+pub fn has_ext4_shut_down_at(
+    parent: BorrowedFd<'_>,
+    name: &OsStr,
+    errors: u64,
+) -> Result<bool, SysError> {
     let root = open_at(parent, name)?;
     // `fgetxattr` does not take a descriptor with `O_PATH`.
     let path = info::descriptor_path(&root);
     match getxattr(&path, ABSENT, &mut [0_u8; 1][..]) {
         Err(Errno::IO) => Ok(true),
-        Ok(_) | Err(Errno::NODATA | Errno::RANGE | Errno::NOTSUP) => Ok(false),
+        Ok(_) | Err(Errno::NODATA | Errno::RANGE | Errno::NOTSUP) => {
+            Ok(errors > 0 && try_ext4_journal_at(parent, name)?)
+        }
         Err(errno) => Err(failed_at("getxattr", parent, name, errno)),
     }
 }
 
 /// Has the ext4 on `name` in `parent` begin a transaction, because only then does it notice that its journal was aborted
-/// (`ext4_journal_check_start`), and shuts down. On a healthy one this costs a commit, and may wait for the device.
-pub fn try_ext4_journal_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<(), SysError> {
+/// (`ext4_journal_check_start`), and shuts down. On a healthy one this costs a commit, and may wait for the device. Returns whether it has
+/// refused although it says `rw`.
+pub fn try_ext4_journal_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<bool, SysError> {
     let root = open_at(parent, name)?;
     // It always fails, and an aborted journal gives the same error as a read-only mount.
-    let _ = removexattr(info::descriptor_path(&root), ABSENT);
-    Ok(())
+    if removexattr(info::descriptor_path(&root), ABSENT) != Err(Errno::ROFS) {
+        return Ok(false);
+    }
+    let status = fstatvfs(&root).map_err(|errno| failed_at("fstatfs", parent, name, errno))?;
+    Ok(!status.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
 /// Whether the NFS server calls the root of the mount on `name` in `parent` stale. This waits for the server without a time limit, but on

@@ -38,12 +38,13 @@ fn ask(volume: &Volume) -> Option<Link> {
         Some(_) => Cause::StaleRoot,
         None => Cause::FilesystemShutDown,
     };
+    let errors = volume.device.as_ref().map_or(0, |device| device.errors);
     let answer = bounded(
         "mount-probe",
         Instant::now() + ANSWER_TIMEOUT,
         move || match cause {
             Cause::StaleRoot => mount::is_stale_at(parent.as_fd(), &name),
-            _ => mount::has_ext4_shut_down_at(parent.as_fd(), &name),
+            _ => mount::has_ext4_shut_down_at(parent.as_fd(), &name, errors),
         },
     );
     matches!(answer, Ok(Some(Ok(true)))).then(|| {

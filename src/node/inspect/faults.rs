@@ -156,11 +156,15 @@ impl Node {
 
     /// Whether the filesystem of `disk` says that it has shut down. `Unavailable` if it does not answer.
     pub(super) fn has_shut_down(&self, disk: &str, at: &MountPoint) -> Result<bool, Error> {
-        if mount::ext4_errors(&self.config.roots.sys, disk)?.is_none() {
+        let Some(errors) = mount::ext4_errors(&self.config.roots.sys, disk)? else {
             return Ok(mount::has_xfs_shut_down_at(at.parent.as_fd(), &at.name)?);
-        }
-        self.probe(disk, at, |at| {
-            Ok(mount::has_ext4_shut_down_at(at.parent.as_fd(), &at.name)?)
+        };
+        self.probe(disk, at, move |at| {
+            Ok(mount::has_ext4_shut_down_at(
+                at.parent.as_fd(),
+                &at.name,
+                errors,
+            )?)
         })
     }
 
@@ -176,7 +180,7 @@ impl Node {
         &self,
         source: &str,
         at: &MountPoint,
-        ask: fn(&MountPoint) -> Result<T, Error>,
+        ask: impl FnOnce(&MountPoint) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let silent = || Error::unavailable(format!("{source} does not answer"));
         let _turn = self.probes.turn.locked();
