@@ -252,11 +252,10 @@ pub fn procfs(data: &[u8]) {
             data,
         );
         let _ = nfsd::busy_threads(proc, nfsd::Work::Requests);
-        let _ = nfsd::has_open_files(
-            &proc.join("fs/nfsd"),
-            &[IpAddr::from([10, 0, 0, 1])],
-            devices[0],
-        );
+        let clients = nfsd::clients(&proc.join("fs/nfsd"), &[IpAddr::from([10, 0, 0, 1])]);
+        for client in clients.expect("readable files") {
+            let _ = client.may_have_copies(devices[0], 15);
+        }
         write(proc, "spl/kstat/zfs/tank/txgs", data);
         zfs::unwritten_group(proc, "tank");
         write(proc, "spl/kstat/zfs/dbgmsg", data);

@@ -20,7 +20,7 @@ mod threads;
 mod upcalls;
 mod words;
 
-pub use clients::has_open_files;
+pub use clients::{Client, clients};
 pub use daemon::{Daemon, find_daemon};
 #[cfg(debug_assertions)]
 pub(crate) use requests::fuzz as fuzz_requests;

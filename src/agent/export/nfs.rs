@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use zvolt_kernel::nfsd::{NOBODY, PORT, Rights, RootMapping};
 
 use super::{Export, Fence, HostPhase};
-use crate::agent::host::nfs::{NfsAct, ObservedShares, SharedVolume};
+use crate::agent::host::nfs::{NfsAct, ObservedShares, SharedVolume, Withdrawal};
 use crate::agent::host::site::Site;
 use crate::model::names;
 use crate::model::network::OF_NODES;
@@ -76,14 +76,16 @@ impl<'a> NfsExport<'a> {
         let portal: SocketAddr = self.site.portal(self.volume).parse().ok()?;
         Some(SocketAddr::new(portal.ip(), PORT).to_string())
     }
-}
 
-/// One act for all shares, so that the wait for one node does not delay the refusal of another.
-fn withdraw<'a>(shares: impl Iterator<Item = &'a Share>) -> impl Iterator<Item = NfsAct> {
-    let shares: Vec<Share> = shares.cloned().collect();
-    (!shares.is_empty())
-        .then_some(NfsAct::Withdraw(shares))
-        .into_iter()
+    /// One act for all shares, so that the wait for one node does not delay the refusal of another.
+    fn withdraw(&self, shares: Vec<Share>) -> Option<NfsAct> {
+        (!shares.is_empty()).then(|| {
+            NfsAct::Withdraw(Withdrawal {
+                shares,
+                pool: self.volume.spec.pool.clone(),
+            })
+        })
+    }
 }
 
 fn root_mapping(spec: &VolumeSpec) -> RootMapping {
@@ -104,9 +106,9 @@ impl Export for NfsExport<'_> {
 
     fn fence(&self) -> Fence<NfsAct> {
         let leaving = self.recorded.iter().filter(|a| !self.remains(a));
-        let acts = withdraw(leaving.clone().map(|a| &a.share));
+        let shares = leaving.clone().map(|a| a.share.clone()).collect();
         Fence {
-            acts: acts.collect(),
+            acts: Vec::from_iter(self.withdraw(shares)),
             hosts: leaving.map(|a| a.initiator_id.clone()).collect(),
         }
     }
@@ -117,10 +119,10 @@ impl Export for NfsExport<'_> {
         let unwanted = |share: &&Share| !wanted.contains(share);
         let seen = self.observed;
         let served = seen.exported.keys().chain(&seen.stale).filter(unwanted);
-        let withdrawals = withdraw(served.clone());
+        let withdrawal = self.withdraw(served.clone().cloned().collect());
         let removals = served.chain(seen.left.iter().filter(unwanted));
         let removals = removals.cloned().map(NfsAct::Remove);
-        withdrawals.chain(removals).collect()
+        withdrawal.into_iter().chain(removals).collect()
     }
 
     fn is_converged(&self) -> bool {

@@ -2,12 +2,23 @@
 
 use std::time::Duration;
 
-use zvolt_lab::Running;
+use zvolt_lab::{Running, Vm};
 
 use super::{MIB, wanted};
 use crate::fleet::{Fleet, SOON, TestVolume, retry_while_busy};
 use crate::has_linux;
 use crate::hung_pool::Hung;
+
+/// Prints how far [`begin_copy`] has come.
+const COPIED: &str = "stat -c %s /run/zvolt/nfs/*/to | head -1";
+
+/// The command that makes the server forget a node.
+fn expire(node: &Vm) -> String {
+    let address = node.ipv4();
+    format!(
+        "for info in $(grep -l {address} /run/zvolt/nfsd/clients/*/info); do echo expire > $(dirname $info)/ctl; done"
+    )
+}
 
 fn remove_fenced(volume: &TestVolume<'_>, node: &str) {
     volume.unpublish(node).unwrap();
@@ -15,11 +26,7 @@ fn remove_fenced(volume: &TestVolume<'_>, node: &str) {
     let storage = volume.fleet.vm("storage0");
     // Older kernels cannot close the files of one volume.
     if !has_linux(storage, [6, 9]) {
-        let address = volume.fleet.vm(node).ipv4();
-        let expire = format!(
-            "for info in $(grep -l {address} /run/zvolt/nfsd/clients/*/info); do echo expire > $(dirname $info)/ctl; done"
-        );
-        storage.ok(&expire).unwrap();
+        storage.ok(&expire(volume.fleet.vm(node))).unwrap();
     }
     volume.delete();
 }
@@ -38,33 +45,92 @@ fn hang_a_write(stuck: &TestVolume<'_>, hung: &Hung) -> Running<'static> {
     writer
 }
 
-#[test]
-fn rule_04_no_copy_goes_on_after_the_fence() {
+/// Lets node0 ask the server for a long copy, and returns when that has begun.
+fn begin_copy(volume: &TestVolume<'_>) -> Running<'static> {
     const BYTES: i64 = 768 * MIB;
-    let fleet = Fleet::fresh();
-    let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
-    let volume = fleet.create(&wanted("pvc-copied").size(1024 * MIB));
-    volume.attach_and_mount("node0");
+    let (storage, node) = (volume.fleet.vm("storage0"), volume.fleet.vm("node0"));
     // ZFS cannot clone blocks to this odd offset, so the server has to copy them.
     let folder = volume.target();
     let copy = format!(
         "cd {folder} && truncate -s {BYTES} from && exec xfs_io -f -c 'copy_range -d 1 -l {BYTES} from' to"
     );
-    volume.attach("node1").unwrap();
     let copy = node.spawn(&copy).unwrap();
-    let size = "stat -c %s /run/zvolt/nfs/*/to | head -1";
-    SOON.until_ok(storage, &format!("[ $({size}) -gt 0 ]"));
-    let before: i64 = storage.ok(size).unwrap().trim().parse().unwrap();
-    assert!(before < BYTES, "the copy has ended too early for this test");
+    SOON.until_ok(storage, &format!("[ $({COPIED}) -gt 0 ]"));
+    let copied: i64 = storage.ok(COPIED).unwrap().trim().parse().unwrap();
+    assert!(copied < BYTES, "the copy has ended too early for this test");
+    copy
+}
+
+/// `hang` hangs the pool under some work of node0, of which the server has no open file.
+fn assert_holds_up_the_fence(hang: impl FnOnce(&TestVolume<'_>, &Hung) -> Running<'static>) {
+    let fleet = Fleet::fresh();
+    let hung = Hung::make(fleet.vm("storage0"));
+    let stuck = wanted("pvc-stuck").parameter("pool", "hung");
+    let stuck = fleet.create(&stuck.size(1024 * MIB));
+    stuck.attach_and_mount("node0");
+    let work = hang(&stuck, &hung);
+
+    let hasty = fleet.controller.within(Duration::from_secs(10));
+    hasty
+        .controller_unpublish(&stuck.id, "node0")
+        .expect_err("the fence has not waited");
+
+    hung.resume();
+    retry_while_busy(|| stuck.detach("node0"));
+    fleet.vm("node0").restore_network().unwrap();
+    work.stop().unwrap();
+    remove_fenced(&stuck, "node0");
+    fleet.assert_clean();
+    hung.undo();
+}
+
+#[test]
+fn rule_04_no_copy_goes_on_after_the_fence() {
+    let fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    let volume = fleet.create(&wanted("pvc-copied").size(1024 * MIB));
+    volume.attach_and_mount("node0");
+    volume.attach("node1").unwrap();
+    let copy = begin_copy(&volume);
 
     retry_while_busy(|| volume.detach("node0"));
-    let at_fence = storage.ok(size).unwrap();
-    assert_eq!(storage.ok(&format!("sleep 3; {size}")).unwrap(), at_fence);
+    let at_fence = storage.ok(COPIED).unwrap();
+    assert_eq!(storage.ok(&format!("sleep 3; {COPIED}")).unwrap(), at_fence);
 
     copy.wait().unwrap();
     volume.detach("node1").unwrap();
     remove_fenced(&volume, "node0");
     fleet.assert_clean();
+}
+
+#[test]
+fn rule_04_a_request_without_an_open_file_holds_up_the_fence() {
+    assert_holds_up_the_fence(|volume, hung| {
+        hung.hang();
+        let mkdir = format!("exec mkdir {}/new", volume.target());
+        let mkdir = volume.fleet.vm("node0").spawn(&mkdir).unwrap();
+        SOON.until_ok(volume.fleet.vm("storage0"), "ps -o stat= -C nfsd | grep D");
+        mkdir
+    });
+}
+
+#[test]
+fn rule_04_a_copy_of_a_client_that_the_server_expires_holds_up_the_fence() {
+    assert_holds_up_the_fence(|volume, hung| {
+        let (storage, node) = (volume.fleet.vm("storage0"), volume.fleet.vm("node0"));
+        let copy = begin_copy(volume);
+        // The node would otherwise open its files again.
+        node.cut_network().unwrap();
+        hung.hang();
+        let has_stopped = format!("size=$({COPIED}); sleep 3; [ $({COPIED}) = $size ]");
+        SOON.until_ok(storage, &has_stopped);
+        // The server closes the client's files, and then waits for its copies. If it copies in the request, it waits for that first.
+        let expire = expire(node);
+        storage
+            .ok(&format!("({expire}) &> /dev/null & sleep 2"))
+            .unwrap();
+        copy
+    });
 }
 
 #[test]

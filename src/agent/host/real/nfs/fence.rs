@@ -14,21 +14,23 @@ use super::server::KernelServer;
 use super::shares::{client_in, is_handle_of};
 use super::unfinished::{ATTEMPT, FencedNode, Unfinished};
 use crate::agent::host::failure::Failure;
+use crate::agent::host::nfs::Withdrawal;
 use crate::model::share::Share;
 use crate::model::volume::reason;
 use crate::ops::Locked as _;
 
 impl KernelServer {
-    pub(super) fn withdraw(&self, shares: &[Share]) -> Result<(), Failure> {
+    pub(super) fn withdraw(&self, withdrawal: &Withdrawal) -> Result<(), Failure> {
+        let Withdrawal { shares, pool } = withdrawal;
         turn_off_local_io();
         // A failure must not spare the other nodes.
-        let refusals = Vec::from_iter(shares.iter().map(|share| self.refuse(share)));
+        let refusals = Vec::from_iter(shares.iter().map(|share| self.refuse(share, pool)));
         refusals.into_iter().collect::<Result<(), _>>()?;
         self.await_unfinished(shares)
     }
 
     /// Makes the kernel refuse all further requests for the share, and notes the work that it has already accepted.
-    fn refuse(&self, share: &Share) -> Result<(), Failure> {
+    fn refuse(&self, share: &Share, pool: &str) -> Result<(), Failure> {
         // Start with the handles that we remember. The kernel may have dropped a handle from its cache while a request still uses it.
         let mut shares = self.shares.locked();
         shares.withdraw(share);
@@ -72,6 +74,7 @@ impl KernelServer {
         if (may_be_used || !addresses.is_empty()) && !self.unfinished.locked().contains_key(share) {
             let node = FencedNode {
                 addresses,
+                pool: pool.to_owned(),
                 share: self.root.join(share.name()),
                 control: self.run.join(CONTROL),
             };

@@ -206,7 +206,7 @@ impl KernelServer {
         match act {
             NfsAct::Export(volume) => self.export(volume),
             NfsAct::Serve => self.serve(),
-            NfsAct::Withdraw(shares) => self.withdraw(shares),
+            NfsAct::Withdraw(withdrawal) => self.withdraw(withdrawal),
             NfsAct::Remove(share) => self.remove(share),
             NfsAct::Release => self.release_datasets(),
         }
@@ -437,6 +437,7 @@ fn make_folder(path: &Path, mode: u32) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::agent::host::nfs::Withdrawal;
     use crate::agent::host::real::nfs::shares::tests::{NODE, admitted};
 
     fn server_on(host: &Path, await_shares: Duration) -> Arc<KernelServer> {
@@ -467,7 +468,11 @@ mod tests {
         );
         let server = begun(3600);
         assert!(!is_started(&server));
-        server.act(&NfsAct::Withdraw(vec![share])).unwrap();
+        let withdrawal = Withdrawal {
+            shares: vec![share],
+            pool: there.spec.pool.clone(),
+        };
+        server.act(&NfsAct::Withdraw(withdrawal)).unwrap();
         assert!(
             is_started(&server),
             "the server starts once the awaited share is withdrawn"

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use zvolt_kernel::nfsd::{self, Request, Thread, Work};
 use zvolt_kernel::{SysError, mount, zfs};
 
-use crate::model::names;
+use super::LEASE_SECONDS;
 use crate::ops::backoff::Backoff;
 
 /// How long one attempt waits. The next attempt continues to wait.
@@ -22,22 +22,34 @@ const ATTEMPTS_WITH_PROGRESS: u32 = 6;
 pub(super) struct FencedNode {
     /// Empty if they are not known, so that any client may be that node.
     pub(super) addresses: Vec<IpAddr>,
+    /// The volume's pool.
+    pub(super) pool: String,
     /// Where the share is mounted.
     pub(super) share: PathBuf,
     /// Where the server's control files are mounted.
     pub(super) control: PathBuf,
 }
 
+/// The kernel does not say whose work its threads do. So we wait for them only if they can have some of this node.
 impl FencedNode {
-    /// The volume's pool, if the node has files of the volume open. Only then do we wait for threads, because the kernel does not say
-    /// whose work they do. So a node that has unmounted the volume never waits for the work of others.
-    fn pool_in_use(&self, proc: &Path) -> Result<Option<String>, SysError> {
+    /// Some requests, such as a rename, need no open file. So this holds until the node has unmounted all its shares of this host.
+    fn may_have_requests(&self) -> Result<bool, SysError> {
+        Ok(!nfsd::clients(&self.control, &self.addresses)?.is_empty())
+    }
+
+    fn may_have_copies(&self, proc: &Path) -> Result<bool, SysError> {
+        let clients = nfsd::clients(&self.control, &self.addresses)?;
         let mounts = mount::mounts(&proc.join("self"))?;
+        // Without a mount here, the server may still use that of an earlier agent in another mount namespace.
         let Some(mount) = mounts.iter().rfind(|mount| mount.path == self.share) else {
-            return Ok(None);
+            return Ok(!clients.is_empty());
         };
-        let is_used = nfsd::has_open_files(&self.control, &self.addresses, mount.device)?;
-        Ok(is_used.then(|| names::pool_of(&mount.source).to_owned()))
+        for client in clients {
+            if client.may_have_copies(mount.device, LEASE_SECONDS)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -87,10 +99,10 @@ impl Unfinished {
                 node.addresses.is_empty() || node.addresses.iter().any(|a| request.may_be_from(*a))
             };
             found.requests = requests.into_iter().filter(is_of_node).collect();
-        } else if let Some(pool) = node.pool_in_use(proc)? {
+        } else if node.may_have_requests()? {
             found.threads = nfsd::busy_threads(proc, Work::Requests)?;
             found.progress = Some(PoolProgress {
-                pool,
+                pool: node.pool.clone(),
                 ..PoolProgress::default()
             });
         }
@@ -108,7 +120,7 @@ impl Unfinished {
                     return Ok(true);
                 };
                 self.progress = None;
-                if node.pool_in_use(proc)?.is_some() {
+                if node.may_have_copies(proc)? {
                     self.threads = nfsd::busy_threads(proc, Work::Copy)?;
                 }
                 self.copies_of = None;
@@ -135,5 +147,37 @@ impl Unfinished {
         self.threads
             .retain(|thread| thread.is_busy(proc).unwrap_or(true));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn rule_04_a_client_may_have_copies_on_a_share_that_only_an_earlier_agent_had_mounted() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        for (file, text) in [
+            ("self/mountinfo", "40 30 0:47 / /ours rw - zfs tank/v rw\n"),
+            ("clients/1/info", "seconds from last renew: 1\n"),
+            ("clients/1/states", ""),
+        ] {
+            fs::create_dir_all(root.join(file).parent().unwrap()).unwrap();
+            fs::write(root.join(file), text).unwrap();
+        }
+        let may_have_copies = |share: &str| {
+            let node = FencedNode {
+                addresses: Vec::new(),
+                pool: "tank".into(),
+                share: share.into(),
+                control: root.into(),
+            };
+            node.may_have_copies(root).unwrap()
+        };
+        assert!(!may_have_copies("/ours"));
+        assert!(may_have_copies("/earlier"));
     }
 }
