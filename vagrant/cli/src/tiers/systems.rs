@@ -12,7 +12,7 @@ use super::{Counts, Selection, is_wanted, vm};
 const SYSTEMS: [System; 2] = [System::Debian12, System::Debian13Backports];
 
 /// Parts of the names of the driver's tests whose outcome may depend on the versions of Linux and ZFS.
-const DRIVER: [&str; 13] = [
+const DRIVER: [&str; 17] = [
     "image::",
     "lifecycle::a_volume_lives",
     "shares::fences::",
@@ -26,6 +26,10 @@ const DRIVER: [&str; 13] = [
     "snapshots::a_clone_of_a_volume_under_writes",
     "encryption::a_family_of_encrypted_volumes",
     "upgrade::",
+    "dead_mounts::fault_a_filesystem_that_has_shut_down",
+    "a_rewind_and_a_rollback_are_found_after_another_reboot",
+    "changed::changed_blocks_base_plus_delta",
+    "raw_devices::a_raw_volume_zeroes_all",
 ];
 
 /// The names of the tests. Without the programs that have them, there are none, and the reason is shown.
