@@ -2,11 +2,13 @@
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
 
 use rustix::fs::{AtFlags, StatVfsMountFlags, StatxFlags, fstatvfs, getxattr, removexattr, statx};
 use rustix::io::Errno;
 
 use super::attach::clone_mount;
+use super::usage::has_ext4_recorded_an_abort;
 use super::{Access, failed_at, info, open_at};
 use crate::error::SysError;
 
@@ -23,16 +25,17 @@ pub fn has_xfs_shut_down_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<bool
     }
 }
 
-/// Whether the ext4 on `name` in `parent` has shut down. If its root has extended attributes, this may have to read a block. If it has
-/// counted `errors`, this [tries its journal](try_ext4_journal_at).
+/// Whether the ext4 on `name` in `parent` has shut down. If its root has extended attributes, this may have to read a block. `block` is its
+/// device.
 ///
 /// In Linux 6.12 it then still answers `statx` and `statfs`, and says `rw`, but refuses to look for an extended attribute
-/// (`ext4_xattr_get`). Some older and newer kernels show an aborted ext4 only in its [options](super::Options). Later releases of 6.1
-/// do neither, and only refuse transactions.
+/// (`ext4_xattr_get`). Some older and newer kernels show an aborted ext4 only in its [options](super::Options). Later releases of 5.15
+/// and 6.1 do neither, and only refuse transactions. We try one only after a recorded abort, because it could harm an ext4 that works.
 pub fn has_ext4_shut_down_at(
+    sys: &Path,
+    block: &str,
     parent: BorrowedFd<'_>,
     name: &OsStr,
-    errors: u64,
 ) -> Result<bool, SysError> {
     let root = open_at(parent, name)?;
     // `fgetxattr` does not take a descriptor with `O_PATH`.
@@ -40,7 +43,7 @@ pub fn has_ext4_shut_down_at(
     match getxattr(&path, ABSENT, &mut [0_u8; 1][..]) {
         Err(Errno::IO) => Ok(true),
         Ok(_) | Err(Errno::NODATA | Errno::RANGE | Errno::NOTSUP) => {
-            Ok(errors > 0 && try_ext4_journal_at(parent, name)?)
+            Ok(has_ext4_recorded_an_abort(sys, block)? && try_ext4_journal_at(parent, name)?)
         }
         Err(errno) => Err(failed_at("getxattr", parent, name, errno)),
     }

@@ -58,6 +58,14 @@ pub fn ext4_errors(sys: &Path, block: &str) -> Result<Option<u64>, SysError> {
     attr::parse_if_present(&path, |text| text.parse().ok())
 }
 
+/// Whether the last error that an ext4 has recorded is that it found its journal aborted. That may have been in an earlier mount.
+pub(super) fn has_ext4_recorded_an_abort(sys: &Path, block: &str) -> Result<bool, SysError> {
+    check_entry("open", block.as_ref())?;
+    let path = sys.join("fs/ext4").join(block).join("last_error_func");
+    let found = attr::parse_if_present(&path, |text| Some(text == "ext4_journal_check_start"))?;
+    Ok(found == Some(true))
+}
+
 /// The device name and error count of each mounted ext4 that has recorded errors (`<sys>/fs/ext4`). This needs one small read for each
 /// mounted ext4, because the mount table of Linux 6.12 does not show errors.
 pub fn ext4_with_errors(sys: &Path) -> Result<Vec<(String, u64)>, SysError> {

@@ -38,13 +38,16 @@ fn ask(volume: &Volume) -> Option<Link> {
         Some(_) => Cause::StaleRoot,
         None => Cause::FilesystemShutDown,
     };
-    let errors = volume.device.as_ref().map_or(0, |device| device.errors);
+    let disk = volume.device.as_ref().map(|device| device.name.clone());
     let answer = bounded(
         "mount-probe",
         Instant::now() + ANSWER_TIMEOUT,
-        move || match cause {
-            Cause::StaleRoot => mount::is_stale_at(parent.as_fd(), &name),
-            _ => mount::has_ext4_shut_down_at(parent.as_fd(), &name, errors),
+        move || match (cause, disk) {
+            (Cause::StaleRoot, _) => mount::is_stale_at(parent.as_fd(), &name),
+            (_, Some(disk)) => {
+                mount::has_ext4_shut_down_at("/sys".as_ref(), &disk, parent.as_fd(), &name)
+            }
+            (_, None) => Ok(false),
         },
     );
     matches!(answer, Ok(Some(Ok(true)))).then(|| {

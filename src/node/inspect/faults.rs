@@ -156,14 +156,14 @@ impl Node {
 
     /// Whether the filesystem of `disk` says that it has shut down. `Unavailable` if it does not answer.
     pub(super) fn has_shut_down(&self, disk: &str, at: &MountPoint) -> Result<bool, Error> {
-        let Some(errors) = mount::ext4_errors(&self.config.roots.sys, disk)? else {
+        if mount::ext4_errors(&self.config.roots.sys, disk)?.is_none() {
             return Ok(mount::has_xfs_shut_down_at(at.parent.as_fd(), &at.name)?);
-        };
+        }
+        let (sys, block) = (self.config.roots.sys.clone(), disk.to_owned());
         self.probe(disk, at, move |at| {
+            let parent = at.parent.as_fd();
             Ok(mount::has_ext4_shut_down_at(
-                at.parent.as_fd(),
-                &at.name,
-                errors,
+                &sys, &block, parent, &at.name,
             )?)
         })
     }

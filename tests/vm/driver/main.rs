@@ -67,14 +67,12 @@ mod waiting;
 use std::io::Write;
 
 /// Whether the storage host's kernel can make a volume read-only. If it cannot, the test ends, and counts as skipped, with the
-/// reason. `println!` would show nothing, because the test passes.
+/// reason.
 fn can_protect_writes() -> bool {
     let found = fleet::lab().vm("storage0").run("modinfo nvme-loop");
     let has_module = found.unwrap().status == 0;
     if !has_module {
-        let mut output = std::io::stdout();
-        let reason = "the storage host's kernel is built without nvme-loop";
-        writeln!(output, "skipped: {reason}").unwrap();
+        skip("the storage host's kernel is built without nvme-loop");
     }
     has_module
 }
@@ -84,4 +82,9 @@ fn has_linux(machine: &zvolt_lab::Vm, version: [u32; 2]) -> bool {
     let release = machine.ok("uname -r").unwrap();
     let numbers: Vec<u32> = release.split('.').map_while(|n| n.parse().ok()).collect();
     numbers.as_slice() >= version.as_slice()
+}
+
+/// Tells the runner that this test is skipped. `println!` would be captured.
+fn skip(reason: &str) {
+    writeln!(std::io::stdout(), "skipped: {reason}").unwrap();
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use zvolt_lab::{Running, Vm};
 
 use super::{MIB, wanted};
-use crate::fleet::{Fleet, SOON, TestVolume, retry_while_busy};
-use crate::has_linux;
+use crate::fleet::{Fleet, SOON, TestVolume, lab, retry_while_busy};
 use crate::hung_pool::Hung;
+use crate::{has_linux, skip};
 
 /// Prints how far [`begin_copy`] has come.
 const COPIED: &str = "stat -c %s /run/zvolt/nfs/*/to | head -1";
@@ -116,6 +116,9 @@ fn rule_04_a_request_without_an_open_file_holds_up_the_fence() {
 
 #[test]
 fn rule_04_a_copy_of_a_client_that_the_server_expires_holds_up_the_fence() {
+    if !has_linux(lab().vm("storage0"), [6, 2]) {
+        return skip("Linux 6.1 oopses when the copy of an expired client ends");
+    }
     assert_holds_up_the_fence(|volume, hung| {
         let (storage, node) = (volume.fleet.vm("storage0"), volume.fleet.vm("node0"));
         let copy = begin_copy(volume);
