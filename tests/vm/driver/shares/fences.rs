@@ -122,11 +122,11 @@ fn rule_04_a_copy_of_a_client_that_the_server_expires_holds_up_the_fence() {
     assert_holds_up_the_fence(|volume, hung| {
         let (storage, node) = (volume.fleet.vm("storage0"), volume.fleet.vm("node0"));
         let copy = begin_copy(volume);
-        // The node would otherwise open its files again.
-        node.cut_network().unwrap();
         hung.hang();
         let has_stopped = format!("size=$({COPIED}); sleep 3; [ $({COPIED}) = $size ]");
         SOON.until_ok(storage, &has_stopped);
+        // The node would otherwise open its files again.
+        node.cut_network().unwrap();
         // The server closes the client's files, and then waits for its copies. If it copies in the request, it waits for that first.
         let expire = expire(node);
         storage
