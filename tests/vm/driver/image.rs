@@ -1,12 +1,11 @@
 //! The driver with nothing but the files of its container image, as on a host that has no shell and no libraries to lend.
 
-use std::io::{self, Write};
-
 use zvolt_lab::container;
 use zvolt_lab::fleet::Member;
 use zvolt_lab::orchestrator::Wanted;
 
 use crate::fleet::{Fleet, lab};
+use crate::skip;
 
 const ROOT: &str = "/var/tmp/image";
 
@@ -17,7 +16,7 @@ fn a_storage_host_needs_only_the_files_of_the_image() {
     let expected = match module.trim() {
         "2.3" => "/usr/lib/x86_64-linux-gnu/",
         "2.4" => "/usr/lib/zvolt/zfs-2.4/",
-        other => return writeln!(io::stdout(), "skipped: the image has no ZFS {other}").unwrap(),
+        other => return skip(&format!("the image has no ZFS {other}")),
     };
     container::unpack_on(vm, ROOT).unwrap();
     let fleet = Fleet::fresh().with_storage(Member::storage(lab()).in_root(ROOT));

@@ -86,5 +86,6 @@ fn has_linux(machine: &zvolt_lab::Vm, version: [u32; 2]) -> bool {
 
 /// Tells the runner that this test is skipped. `println!` would be captured.
 fn skip(reason: &str) {
-    writeln!(std::io::stdout(), "skipped: {reason}").unwrap();
+    let mut output = std::io::stdout();
+    writeln!(output, "skipped: {reason}").unwrap();
 }

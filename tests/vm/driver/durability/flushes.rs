@@ -1,6 +1,5 @@
 //! Nodes skip the flushes of a volume only on request, and only while it is write-through.
 
-use std::io::Write as _;
 use std::time::Duration;
 
 use zvolt_bench::job::RAW;
@@ -10,7 +9,7 @@ use zvolt_lab::fleet::{Member, STORE};
 
 use super::{Outage, Used, check_and_delete, volume_of};
 use crate::fleet::{Fleet, SOON, lab, retry_while_busy};
-use crate::has_linux;
+use crate::{has_linux, skip};
 
 /// How the kernel describes a disk whose flushes it skips, and one whose flushes it sends.
 const SKIPPING: &str = "write through";
@@ -19,8 +18,7 @@ const FLUSHING: &str = "write back";
 fn can_skip_flushes(node: &Vm) -> bool {
     let is_new_enough = has_linux(node, [6, 12]);
     if !is_new_enough {
-        let mut output = std::io::stdout();
-        writeln!(output, "skipped: before Linux 6.12, nodes always flush").unwrap();
+        skip("before Linux 6.12, nodes always flush");
     }
     is_new_enough
 }
