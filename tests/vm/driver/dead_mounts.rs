@@ -48,7 +48,17 @@ fn wait_for_fault(volume: &TestVolume<'_>, node: &str, cause: &str) {
         "/usr/local/bin/zvolt explain {} --output json | jq -r .[0].reason",
         volume.id
     ));
-    assert_eq!(explained.unwrap().stdout.trim(), cause);
+    let reason = match cause {
+        "FilesystemShutDown" if is_readable_after_abort(volume, node) => "FilesystemReadOnly",
+        _ => cause,
+    };
+    assert_eq!(explained.unwrap().stdout.trim(), reason);
+}
+
+/// On recent kernels an aborted ext4 can still be read, and `explain` says so.
+fn is_readable_after_abort(volume: &TestVolume<'_>, node: &str) -> bool {
+    let script = format!("grep -q ' {} .*emergency_ro' /proc/mounts", volume.target());
+    volume.fleet.vm(node).run(&script).unwrap().status == 0
 }
 
 fn is_inaccessible(volume: &TestVolume<'_>, node: &str) -> bool {
