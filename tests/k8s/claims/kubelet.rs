@@ -127,7 +127,7 @@ impl Pod {
     }
 
     /// The path of the VolumeAttachment. kubelet computes its name, too: with many volumes, lists would keep the API server busy.
-    fn attachment_at(&self) -> String {
+    pub(super) fn attachment_at(&self) -> String {
         let digest = Sha256::digest(format!("{}{DRIVER}{}", self.volume.handle, self.node));
         format!("{ATTACHMENTS}/csi-{digest:x}")
     }

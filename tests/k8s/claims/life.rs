@@ -3,13 +3,16 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use zvolt_lab::install::DRIVER;
+use zvolt_lab::quote;
 
 use super::admissions::assert_exported_only_to;
 use super::fixture::Cluster;
 use super::kubelet::{ATTACHMENTS, Pod};
 use crate::cluster::closed::Login;
+use crate::fixture::drivers::CHANNEL_DIR;
 use crate::fixture::kubernetes::{Attach, driver_objects, in_release};
-use crate::fixture::machines::lab;
+use crate::fixture::machines::{lab, read_data};
 use crate::fixture::objects::{Bound, GROUPS, Objects, SNAPSHOTS, claim_at, volume_at};
 
 const CLASS: &str = "zvolt-immediate";
@@ -161,6 +164,29 @@ fn live(cluster: &Cluster) {
     for copy in &copies {
         objects.delete_claim(copy);
     }
+    cluster.assert_clean();
+}
+
+#[test]
+fn a_volume_is_attached_by_hand_with_its_volume_attachment() {
+    let cluster = Cluster::fresh_in(Attach::Attacher, 1);
+    let objects = &cluster.objects;
+    objects.claim("data", CLASS, json!({}));
+    let bound = objects.bound("data");
+    let pod = Pod::run(&cluster, "data", "node0");
+    let sum = pod.write();
+    pod.unmount();
+
+    let (vm, handle) = (pod.vm(), &bound.handle);
+    let attachment = quote(&objects.get(&pod.attachment_at()).to_string());
+    let attach = format!("{DRIVER} attach {handle} /mnt --context - --tickets-from {CHANNEL_DIR}");
+    vm.ok(&format!("printf %s {attachment} | {attach}"))
+        .unwrap();
+    assert_eq!(read_data(vm, "/mnt"), sum);
+    vm.ok(&format!("{DRIVER} detach {handle} /mnt")).unwrap();
+
+    pod.delete();
+    objects.delete_claim(&bound);
     cluster.assert_clean();
 }
 
