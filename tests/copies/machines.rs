@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use zvolt::model::DRIVER_NAME;
-use zvolt_lab::fleet::{STORE, TICKETS, scrub};
+use zvolt_lab::fleet::{DISCONNECT_ALL, STORE, TICKETS, scrub};
 use zvolt_lab::{BOOT, Lab, Vm};
 
 use crate::hung_pool::Hung;
@@ -58,8 +58,7 @@ pub(crate) fn reset(lab: &Lab, second: &str) -> Result<()> {
         vm.restore_network()?;
         // The controllers are deleted before anything is unmounted, because an unmount would wait for a paused path.
         vm.ok(&format!(
-            "systemctl kill -s KILL zvolt; {RESTORE_LINK}; rm -f /run/records-*/run {TICKETS}/{second}; \
-             for c in /sys/class/nvme/nvme*; do [ -e $c ] && echo 1 > $c/delete_controller; done; true"
+            "systemctl kill -s KILL zvolt; {RESTORE_LINK}; rm -f /run/records-*/run {TICKETS}/{second}; {DISCONNECT_ALL}; true"
         ))?;
     }
     scrub(lab.vm("node0"))?;

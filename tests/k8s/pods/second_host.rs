@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use zvolt_lab::fleet::Member;
+use zvolt_lab::fleet::{DISCONNECT_ALL, Member};
 
 use super::machine::KUBELET_ACCESS;
 use crate::copies::machines::{create_second_pool, remove_second_pool};
@@ -42,6 +42,8 @@ impl Drop for SecondHost {
         if thread::panicking() {
             let log = self.agent.log().unwrap_or_default();
             eprintln!("--- the agent of node1\n{log}");
+            // Otherwise the next test would wait for the lost pool when it unmounts what this one has left.
+            let _ = lab().vm("node0").run(DISCONNECT_ALL);
         }
         let _ = remove_second_pool(self.agent.vm());
     }

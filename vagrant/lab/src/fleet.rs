@@ -516,6 +516,10 @@ pub fn unwanted(vm: &Vm) -> Result<Vec<String>> {
     Ok(lines.into_iter().map(|l| format!("{name}: {l}")).collect())
 }
 
+/// The shell command that ends all NVMe connections of a node, so that no I/O waits for a path any longer.
+pub const DISCONNECT_ALL: &str =
+    "for c in /sys/class/nvme/nvme*; do [ -e $c ] && echo 1 > $c/delete_controller; done";
+
 /// The shell command that removes every export from the kernel's NVMe target, as a reboot does.
 pub const REMOVE_EXPORTS: &str = "cd /sys/kernel/config/nvmet 2>/dev/null && { \
        rm -f ports/*/subsystems/* subsystems/*/allowed_hosts/*; \
@@ -536,7 +540,7 @@ pub fn scrub(vm: &Vm) -> Result<()> {
     vm.ok(&format!(
         "systemctl kill -s KILL {UNIT} {beside} 2>/dev/null; timeout 20 pidwait -x zvolt; rm -f /run/records-*/run; \
          grep -F ' {KUBELET}/' /proc/self/mountinfo | cut -d' ' -f5 | sort -r | xargs -r -n1 umount -l; \
-         for c in /sys/class/nvme/nvme*; do [ -e $c ] && echo 1 > $c/delete_controller; done; \
+         {DISCONNECT_ALL}; \
          grep -hs ^zvolt- /sys/block/dm-*/dm/name | xargs -r -n1 dmsetup remove --deferred; \
          {REMOVE_EXPORTS}; {STOP_NFS}; \
          zfs list -H -o name -t snapshot -r tank 2>/dev/null | grep -F @copy. | xargs -r -n1 zfs release zvolt-copy 2>/dev/null; \
