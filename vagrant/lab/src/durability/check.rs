@@ -22,8 +22,10 @@ impl Written {
 
     /// The same for a volume that stays mounted. The machine that has its dataset mounts a snapshot of it.
     pub fn check_in_pool(&self, lab: &Lab, handle: &str) -> Result<()> {
+        // The dataset that a volume has moved away from keeps its name if it becomes the replica.
         let find = format!(
-            "[ -e /sys/module/zfs ] && timeout 60 zfs list -Ho name | grep -E '/(block|fs)/{handle}$'"
+            "[ -e /sys/module/zfs ] && timeout 60 zfs list -Ho name,zfs.csi.randomvariable.co.uk:copy | \
+             grep -vF '\"role\":\"Replica\"' | cut -f1 | grep -E '/(block|fs)/{handle}$'"
         );
         let mut places = Vec::new();
         for vm in lab.vms() {
