@@ -7,7 +7,7 @@ use super::fixture::Cluster;
 use super::pod::{DATA, Pod};
 use crate::fixture::kubernetes::driver_objects;
 use crate::fixture::machines::{CONSUMERS, lab};
-use crate::fixture::objects::USERS;
+use crate::fixture::objects::{USERS, pod_at};
 
 const CLASS: &str = "zvolt-shared";
 const USER: u32 = 1000;
@@ -44,21 +44,15 @@ fn the_pods_of_a_deployment_on_two_nodes_write_to_one_filesystem_volume() {
     let deployments = "/apis/apps/v1/namespaces/default/deployments";
     objects.create(deployments, &deployment("site"));
     let listed = format!("{USERS}/pods?labelSelector=app=site");
-    let placed = objects.wait_for(&listed, "on both nodes", |pods| {
-        let pods = pods["items"].as_array()?;
-        let place = |pod: &Value| {
-            let node = CONSUMERS
-                .iter()
-                .find(|node| pod["spec"]["nodeName"] == **node)?;
-            Some((pod["metadata"]["name"].as_str()?.to_owned(), *node))
-        };
-        let placed: Vec<_> = pods.iter().filter_map(place).collect();
-        (placed.len() == CONSUMERS.len()).then_some(placed)
-    });
-    let pods: Vec<Pod<'_>> = placed
-        .iter()
-        .map(|(name, node)| Pod::wait_until_running(objects, name, node))
-        .collect();
+    let on_node = |node| {
+        let name = objects.wait_for(
+            &format!("{listed}&fieldSelector=spec.nodeName={node}"),
+            "placed",
+            |pods| Some(pods["items"][0]["metadata"]["name"].as_str()?.to_owned()),
+        );
+        Pod::wait_until_running(objects, &name, node)
+    };
+    let pods = CONSUMERS.map(on_node);
     let bound = objects.bound("site");
     let sum = pods[0].write("/data/of-first");
     assert_eq!(pods[1].read("/data/of-first"), sum);
@@ -68,11 +62,15 @@ fn the_pods_of_a_deployment_on_two_nodes_write_to_one_filesystem_volume() {
     // A node whose address is taken from the networks loses the volume. The other one goes on.
     let volume = driver_objects(&format!("volumes/{}", bound.handle));
     let networks = objects.get(&volume)["spec"]["nfsExportCIDRs"].clone();
-    let only = format!("{}/32", lab().vm(placed[0].1).ipv4());
+    let refused = pod_at(pods[1].object()["metadata"]["name"].as_str().unwrap());
+    let only = format!("{}/32", lab().vm(CONSUMERS[0]).ipv4());
     objects.patch(&volume, &json!({"spec": {"nfsExportCIDRs": [only]}}));
     pods[1].ok("timeout 60 sh -c 'while touch /data/refused; do sleep 0.1; done' 2>/dev/null");
-    pods[0].write("/data/of-first");
+    let sum = pods[0].write("/data/of-first");
+    // Healing deletes the pod with the stale mount. Its successor gets the volume when the address is back.
+    objects.wait_until_gone(&refused);
     objects.patch(&volume, &json!({"spec": {"nfsExportCIDRs": networks}}));
+    assert_eq!(on_node(CONSUMERS[1]).read("/data/of-first"), sum);
 
     objects.delete_and_wait(&format!("{deployments}/site"));
     objects.wait_for(&listed, "gone", |pods| {
