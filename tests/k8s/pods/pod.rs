@@ -154,6 +154,12 @@ impl<'a> Pod<'a> {
         self.vm().ok(&self.command(script)).unwrap()
     }
 
+    /// Kills the container without a warning.
+    pub(super) fn kill(&self) {
+        let command = format!("{CTR} tasks kill --signal KILL {}", self.container);
+        self.vm().ok(&command).unwrap();
+    }
+
     /// The machine of the pod.
     pub(super) fn vm(&self) -> &'static Vm {
         lab().vm(self.node)

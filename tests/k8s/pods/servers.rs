@@ -224,12 +224,18 @@ fn slow_postgres_mariadb_nginx_and_sqlite_keep_their_data_on_filesystem_volumes_
     count_together(&[&pods[0], &pods[1]], "/shared/counter.db");
     count_together(&[&pods[2], &pods[2]], "/data/counter.db");
 
-    // At the second start, kubelet applies the fsGroup to folders that only their server may read.
+    // The databases crash, and have to recover on the other node. A stop could kill MariaDB in the middle of its shutdown, after it has
+    // spoiled `tc.log` and before it has deleted it. It then refuses to start on any filesystem.
     thread::scope(|scope| {
         for pod in pods {
-            scope.spawn(|| pod.stop());
+            scope.spawn(|| {
+                pod.container("postgres").kill();
+                pod.container("mariadb").kill();
+                pod.stop();
+            });
         }
     });
+    // At the second start, kubelet applies the fsGroup to folders that only their server may read.
     for_each_site(|index, site| {
         let pod = site.start(objects, CONSUMERS[(index + 1) % 2]);
         site.assert_written(&pod);
