@@ -46,22 +46,16 @@ fn power_on(admin: &Admin, part: Part) {
 
 /// Runs something that shuts these machines down, and fails unless their kubelets have noticed it.
 fn shut_down_gracefully(admin: &Admin, machines: &[Vm], shut_down: impl FnOnce()) {
-    let events = |vm: &Vm| {
-        admin.ok(&format!(
-            "kubectl get events --field-selector reason=Shutdown,involvedObject.name={} --output name",
-            vm.name()
-        ))
-    };
-    let before: String = machines.iter().map(events).collect();
-    shut_down();
-    for vm in machines {
-        let has_noticed = events(vm).lines().any(|event| !before.contains(event));
-        assert!(
-            has_noticed,
-            "the kubelet of {} has not noticed the shutdown",
-            vm.name()
-        );
-    }
+    // kubelet also records an Event, but drops it if it has used up its rate while the API server was down.
+    let is_shutting_down =
+        r#"jsonpath={.status.conditions[?(@.type=="Ready")].message}=node is shutting down"#;
+    thread::scope(|scope| {
+        for node in machines.iter().map(Vm::name) {
+            let wait = format!("kubectl wait node/{node} --for '{is_shutting_down}' --timeout 5m");
+            scope.spawn(move || admin.ok(&wait));
+        }
+        shut_down();
+    });
 }
 
 /// Switches all machines off at once, as a UPS does, and waits until they are off.
