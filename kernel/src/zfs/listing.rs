@@ -45,13 +45,19 @@ impl Zfs {
         let step = last_step.clone();
         let pending = self.queue(call, &subject, move |handle| {
             let open = open_dataset(handle.get()?, &name)?;
-            let found = open.relatives(relatives, &|| step.renew());
-            let found =
-                found.map_err(|failure| error::libzfs_failed(call, &open.name(), failure))?;
-            // Nobody gets a list that is cut short here.
-            let wanted = found.iter().take_while(|_| step.renew());
-            let results = wanted.filter_map(|one| read(one).transpose());
-            let results = results.collect::<Result<_, _>>()?;
+            let (mut results, mut read_error) = (Vec::new(), None);
+            // Each dataset is closed before the next, because an open one takes tens of KiB.
+            let walked = open.for_each_relative(relatives, &mut |one| {
+                match read(one) {
+                    Ok(result) => results.extend(result),
+                    Err(error) => read_error = Some(error),
+                }
+                read_error.is_none() && step.renew()
+            });
+            if let Some(error) = read_error {
+                return Err(error);
+            }
+            walked.map_err(|failure| error::libzfs_failed(call, &open.name(), failure))?;
             // If the pool is exported meanwhile, libzfs ends the list early and reports no error (`zfs_do_list_ioctl`).
             open_dataset(open.handle(), &name).map(|_| results)
         })?;

@@ -194,17 +194,16 @@ impl<'h> Dataset<'h> {
         self.handle.outcome(code)
     }
 
-    /// The children or the snapshots of this dataset, in no particular order. `goes_on` is asked after each, and can make the call fail.
-    pub(in crate::zfs) fn relatives(
+    /// Calls `act` on each child or snapshot of this dataset, in no particular order. If it returns `false`, the call ends and fails.
+    pub(in crate::zfs) fn for_each_relative(
         &self,
         relatives: Relatives,
-        goes_on: &dyn Fn() -> bool,
-    ) -> Result<Vec<Dataset<'h>>, Failure> {
+        act: &mut dyn FnMut(&Dataset<'h>) -> bool,
+    ) -> Result<(), Failure> {
         let (zfs, raw) = (&self.handle.libraries.zfs, self.raw.as_ptr());
         let mut walk = Walk {
             handle: self.handle,
-            found: Vec::new(),
-            goes_on,
+            act,
         };
         let data = (&raw mut walk).cast();
         let code = match relatives {
@@ -214,8 +213,7 @@ impl<'h> Dataset<'h> {
             // SAFETY: the handle is live; `visit` gets the pointer back as it is, during this call only.
             Relatives::Snapshots => unsafe { (zfs.zfs_iter_snapshots)(raw, 0, visit, data, 0, 0) },
         };
-        self.handle.outcome(code)?;
-        Ok(walk.found)
+        self.handle.outcome(code)
     }
 }
 
@@ -236,16 +234,14 @@ pub(in crate::zfs) enum Relatives {
 
 struct Walk<'h, 'a> {
     handle: &'h Handle,
-    found: Vec<Dataset<'h>>,
-    goes_on: &'a dyn Fn() -> bool,
+    act: &'a mut dyn FnMut(&Dataset<'h>) -> bool,
 }
 
 unsafe extern "C" fn visit(dataset: *mut c_void, walk: *mut c_void) -> c_int {
-    // SAFETY: `Dataset::relatives` passes its own `Walk`, which nothing else uses meanwhile.
+    // SAFETY: `Dataset::for_each_relative` passes its own `Walk`, which nothing else uses meanwhile.
     let walk = unsafe { &mut *walk.cast::<Walk<'_, '_>>() };
     let handle = walk.handle;
     // We own the dataset handle that libzfs passed in. `Dataset` closes it when dropped.
-    walk.found
-        .extend(NonNull::new(dataset).map(|raw| Dataset { handle, raw }));
-    c_int::from(!(walk.goes_on)())
+    let dataset = NonNull::new(dataset).map(|raw| Dataset { handle, raw });
+    c_int::from(dataset.is_some_and(|dataset| !(walk.act)(&dataset)))
 }
