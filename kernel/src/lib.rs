@@ -23,6 +23,7 @@ pub mod fuzz;
 pub mod helper;
 pub mod keyring;
 pub mod kmsg;
+pub mod memory;
 pub mod module;
 pub mod mount;
 pub mod net;

@@ -30,6 +30,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::runtime;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
+use zvolt_kernel::memory;
 use zvolt_kernel::preflight::{self, Finding, Roots};
 
 use self::agent::AgentTask;
@@ -468,6 +469,9 @@ fn set_priority(options::Priority { nice }: &options::Priority) {
 /// faster, and would use 1 MiB more memory.
 fn run_until_signal(serve: impl AsyncFnOnce(&mut Signals) -> Result<()>) -> Result<Ended> {
     raise_limit_of_files();
+    if let Err(error) = memory::use_small_pages() {
+        tracing::warn!(%error, "this process may use more memory");
+    }
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(MAX_BLOCKING_THREADS)
