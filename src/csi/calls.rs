@@ -226,7 +226,7 @@ enum Effect {
 
 /// This is the only place that logs a call's error.
 fn log(outcome: Result<(), Error>, effect: Effect, took: Duration) {
-    let ms = took.as_secs_f64() * 1e3;
+    let ms = took.as_micros() as f64 / 1e3;
     match (outcome, effect) {
         (Ok(()), Effect::ReadOnly) => tracing::debug!(ms, "done"),
         (Ok(()), Effect::Change) => tracing::info!(ms, "done"),

@@ -152,7 +152,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
     async fn handle_host_event(&mut self, event: &HostEvent) -> Result<(), Error> {
         match event {
             HostEvent::ZvolAppeared(dataset) => {
-                tracing::info!(dataset, "the pool of this zvol is imported again");
+                tracing::info!(dataset, "the device of this zvol has appeared");
                 let name = names::handle_of_any_zvol(dataset).unwrap_or_default();
                 self.volumes
                     .reconcile_where(|volume| volume.metadata.name == name);
