@@ -132,7 +132,8 @@ impl Needs {
             kubectl: ["release::commands::", "pods::kubectl::", "pods::servers::"]
                 .into_iter()
                 .any(has),
-            release: pods || measures(test),
+            // `cluster::scale` limits memory, and the code of a debug build alone takes 60 MiB.
+            release: pods || measures(test) || has("cluster::scale::"),
         }
     }
 }
