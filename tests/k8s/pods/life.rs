@@ -1,10 +1,8 @@
 //! What users do with pods and claims.
 
-use std::time::{Duration, Instant};
-
 use serde_json::{Value, json};
 
-use super::fixture::{Cluster, Mode, driver_on};
+use super::fixture::Cluster;
 use super::machine::KUBELET_ACCESS;
 use super::pod::{DATA, DEVICE, Pod, PodVolume, create_pod};
 use crate::fixture::objects::{Bound, USERS, claim_at, pod_at, volume_at};
@@ -13,9 +11,6 @@ const CLASS: &str = "zvolt-ext4";
 const RAW: &str = "zvolt-raw";
 const FILE: &str = "/data/file";
 const GIB: u64 = 1 << 30;
-const STAGE: &str = "NodeStageVolume";
-/// The part of the start of a pod that the driver may take, in the median.
-const SHARE_LIMIT: f64 = 0.15;
 /// The driver that is installed on the machines, outside of the pods.
 const DRIVER_PROGRAM: &str = "/usr/local/bin/zvolt";
 
@@ -67,55 +62,6 @@ fn assert_explained(pod: &Pod<'_>, bound: &Bound) {
     );
     let output = pod.vm().ok(&command).unwrap();
     assert!(output.contains(&bound.handle), "{output}");
-}
-
-#[test]
-fn little_of_a_pods_start_is_the_driver() {
-    let cluster = Cluster::fresh();
-    let objects = &cluster.objects;
-    let mut shares = ["one", "two", "three", "four", "five"].map(|name| {
-        let begin = Instant::now();
-        objects.claim(name, CLASS, json!({}));
-        let pod = Pod::run(objects, name, "node0", &PodVolume::Claim(name));
-        let running = begin.elapsed();
-        let bound = objects.bound(name);
-        let share = driver_share(&cluster, &bound, running);
-        pod.stop();
-        objects.delete_claim(&bound);
-        share
-    });
-    shares.sort_by(f64::total_cmp);
-    assert!(shares[2] < SHARE_LIMIT, "{shares:?}");
-    cluster.assert_clean();
-}
-
-/// The part of `running`, the time from the claim to its running pod, that was spent in the driver.
-fn driver_share(cluster: &Cluster, bound: &Bound, running: Duration) -> f64 {
-    let node = driver_on("node0");
-    let operations =
-        [cluster.controller(), &node].map(|csi| csi.operations(&bound.handle).unwrap());
-    let admit = match Mode::chosen() {
-        Mode::Direct => "controller.admit",
-        Mode::Attacher => "ControllerPublishVolume",
-    };
-    let calls = ["CreateVolume", admit, STAGE, "NodePublishVolume"];
-    let mut sum = Duration::ZERO;
-    let durations = calls.map(|name| {
-        let of_name = operations.iter().flatten().filter(|call| call.name == name);
-        let took: Duration = of_name
-            .map(|call| Duration::from_nanos(call.total_nanos))
-            .sum();
-        assert!(!took.is_zero(), "{name} is in no timeline");
-        sum += took;
-        format!("{name} {took:?}")
-    });
-    assert!(sum < running);
-    crate::print_uncaptured(&format!(
-        "{}: from claim to running pod {running:?}, of which the driver took {sum:?} ({})",
-        bound.claim,
-        durations.join(", ")
-    ));
-    sum.as_secs_f64() / running.as_secs_f64()
 }
 
 /// The size of the filesystem that a pod sees.

@@ -5,24 +5,26 @@ use serde::Serialize;
 use super::{Part, Series};
 use crate::interval::Interval;
 
-/// How a figure follows from the series of this name, with direct attach.
+/// How a figure follows from the series of this name, with direct attach unless it says otherwise.
 #[derive(Debug, Clone, Copy)]
 enum Formula {
     /// A percentile, divided by that of another variant.
     Ratio(&'static str, u8, &'static str),
     /// The median, divided by that of the series of another part. It is left out unless that part is measured too.
     Against(&'static str, Part),
+    /// The median, divided by that of another series. Both are with the attacher.
+    PartOf(&'static str, &'static str),
     /// The share of the values that are not zero.
     NotZero(&'static str),
     /// The highest value, in MiB.
     Highest(&'static str),
 }
 
-use Formula::{Against, Highest, NotZero, Ratio};
+use Formula::{Against, Highest, NotZero, PartOf, Ratio};
 
 /// Each figure: its part, name, formula and bar.
 #[rustfmt::skip]
-const FIGURES: [(Part, &str, Formula, f64); 13] = [
+const FIGURES: [(Part, &str, Formula, f64); 14] = [
     (Part::Start, "arrival to mounted, against the attacher, p50", Ratio("start", 50, "attacher"), 0.25),
     (Part::Start, "arrival to mounted, against the attacher, p90", Ratio("start", 90, "attacher"), 0.25),
     (Part::Start, "arrival until the mount begins, against an emptyDir, p50", Ratio("begin", 50, "emptyDir"), 1.5),
@@ -31,6 +33,7 @@ const FIGURES: [(Part, &str, Formula, f64); 13] = [
     (Part::Move, "a move, against the attacher, p90", Ratio("move", 90, "attacher"), 0.25),
     (Part::Claim, "a new claim to mounted, against the attacher, p50", Ratio("claim", 50, "attacher"), 0.4),
     (Part::Claim, "a new claim to mounted, against the attacher, p90", Ratio("claim", 90, "attacher"), 0.4),
+    (Part::Claim, "the driver's share of a new claim's wait with the attacher, p50", PartOf("calls", "claim"), 0.15),
     (Part::Claim, "a new claim to mounted, against an existing one, p50", Against("claim", Part::Start), 2.0),
     (Part::Failover, "failover by policy, against the taint with the attacher, p50", Ratio("failover", 50, "attacher"), 0.3),
     (Part::First, "the first pod after an installation, against the second", Ratio("first", 50, "second"), 1.5),
@@ -87,31 +90,32 @@ impl Figure {
 impl Formula {
     fn evaluate(self, all: &[Series]) -> Option<(f64, Option<Interval>)> {
         let find = |figure, variant| all.iter().find(|series| series.is(figure, variant));
-        let (Ratio(figure, ..) | Against(figure, _) | NotZero(figure) | Highest(figure)) = self;
-        let direct = find(figure, "direct")?;
-        let against = |other: &Series, percent| {
+        let ratio = |one: &Series, other: &Series, percent| {
             let share = f64::from(percent) / 100.0;
-            let interval = Interval::of_ratio(&[&direct.values], &[&other.values], share);
+            let interval = Interval::of_ratio(&[&one.values], &[&other.values], share);
             (
-                direct.percentile(percent) / other.percentile(percent),
+                one.percentile(percent) / other.percentile(percent),
                 Some(interval),
             )
         };
+        let direct = |figure| find(figure, "direct");
         Some(match self {
-            Ratio(_, percent, other) => against(find(figure, other)?, percent),
-            Against(_, part) => against(find(part.name(), "direct")?, 50),
-            NotZero(_) => {
-                let some = direct.values.iter().filter(|value| **value != 0.0);
-                (some.count() as f64 / direct.values.len() as f64, None)
+            Ratio(figure, percent, other) => ratio(direct(figure)?, find(figure, other)?, percent),
+            Against(figure, part) => ratio(direct(figure)?, direct(part.name())?, 50),
+            PartOf(part, whole) => ratio(find(part, "attacher")?, find(whole, "attacher")?, 50),
+            NotZero(figure) => {
+                let values = &direct(figure)?.values;
+                let some = values.iter().filter(|value| **value != 0.0);
+                (some.count() as f64 / values.len() as f64, None)
             }
-            Highest(_) => (direct.percentile(100), None),
+            Highest(figure) => (direct(figure)?.percentile(100), None),
         })
     }
 
     fn unit(self) -> &'static str {
         match self {
             Ratio(..) | Against(..) => "×",
-            NotZero(_) => "",
+            PartOf(..) | NotZero(_) => "",
             Highest(_) => "MiB",
         }
     }
@@ -166,6 +170,17 @@ mod tests {
                 .iter()
                 .all(|alone| alone.name != figure.name)
         );
+    }
+
+    #[test]
+    fn the_drivers_share_is_that_with_the_attacher() {
+        let all = [
+            series("claim", "direct", &[3.0; 8]),
+            series("claim", "attacher", &[10.0; 8]),
+            series("calls", "attacher", &[2.0; 8]),
+        ];
+        let figure = of(&[Part::Claim], &all).pop().unwrap();
+        assert_eq!((figure.value, figure.word()), (Some(0.2), "short"));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::{Part, Series};
 use crate::report::{cpus, date};
 
 /// The series that are no steps: name, meaning and unit.
-const MEANINGS: [(&str, &str, &str); 12] = [
+const MEANINGS: [(&str, &str, &str); 13] = [
     ("start", "arrival at kubelet to mounted", "s"),
     ("begin", "arrival until the mount begins", "s"),
     (
@@ -28,6 +28,7 @@ const MEANINGS: [(&str, &str, &str); 12] = [
         "s",
     ),
     ("claim", "new claim to mounted", "s"),
+    ("calls", "the driver's calls for a new claim", "s"),
     ("failover", "dead node given up to mounted elsewhere", "s"),
     ("first", "first pod after an installation, to ready", "s"),
     ("burst", "110 pods at once, to the last admission", "s"),

@@ -14,6 +14,7 @@ use std::{env, thread};
 use rand::seq::SliceRandom;
 use serde_json::{Value, json};
 use zvolt_bench_runner::pods::{FEW_PODS, PARTS, PODS, Part};
+use zvolt_lab::orchestrator::Csi;
 use zvolt_lab::wait::Wait;
 
 use super::fixture::{Cluster, Mode};
@@ -58,6 +59,7 @@ fn measure(mode: Mode) {
     machine::stop_kubelet("storage0");
     let bench = Bench {
         objects: &cluster.objects,
+        controller: cluster.controller(),
         mode,
         pods: env::var(PODS).map_or(FEW_PODS.into(), |pods| pods.parse().unwrap()),
     };
@@ -90,6 +92,7 @@ fn measure(mode: Mode) {
 /// What all parts of a run have in common.
 struct Bench<'a> {
     objects: &'a Objects,
+    controller: &'a Csi,
     mode: Mode,
     /// How many pods a figure has.
     pods: usize,

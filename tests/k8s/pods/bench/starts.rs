@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::json;
+use zvolt_lab::orchestrator::Csi;
 
 use super::journal::{Journal, Start, Visit, now};
 use super::sample::{Sample, record, record_steps, record_waits};
@@ -18,6 +19,8 @@ use crate::pods::pod::PodVolume;
 const CLASS: &str = "zvolt-ext4";
 /// A class whose volumes are created without a pod.
 const IMMEDIATE: &str = "zvolt-immediate";
+const CONTROLLER_CALLS: &[&str] = &["CreateVolume", "ControllerPublishVolume"];
+const NODE_CALLS: &[&str] = &["NodeStageVolume", "NodePublishVolume"];
 
 /// Mounts a volume on each node, so that no figure has the first connections of the drivers in it.
 pub(super) fn warm_up(bench: &Bench<'_>) {
@@ -63,11 +66,11 @@ pub(super) fn with_existing_volumes(bench: &Bench<'_>) {
     let turns = bench.take_turns(bench.pods, |turn| {
         let bound = &volumes[turn.number % volumes.len()];
         wait_for_admissions(objects, bound, &[]);
-        let before = Calls::so_far(turn.node, &bound.handle);
+        let before = Calls::so_far(&driver_on(turn.node), &bound.handle);
         thread::sleep(turn.pause);
         let with_volume = visit(bench, "start", turn, &PodVolume::Claim(&bound.claim));
         settle(bench, &bound.claim);
-        let calls = Calls::so_far(turn.node, &bound.handle).since(&before);
+        let calls = Calls::so_far(&driver_on(turn.node), &bound.handle).since(&before);
         let without = (bench.mode == Mode::Direct).then(|| {
             thread::sleep(turn.pause);
             visit(bench, "empty", turn, &PodVolume::EmptyDir)
@@ -90,8 +93,7 @@ pub(super) fn with_existing_volumes(bench: &Bench<'_>) {
     record("begin", variant, starts.iter().map(until_begun));
     record("continues", variant, starts.iter().map(until_continued));
     let spent = |names: &'static [&str]| turns.iter().map(|(_, calls, _)| calls.seconds(names));
-    let calls = &["NodeStageVolume", "NodePublishVolume"];
-    record("driver", variant, spent(calls));
+    record("driver", variant, spent(NODE_CALLS));
     if bench.mode == Mode::Direct {
         record("begin", "emptyDir", empty.iter().map(until_begun));
         record("continues", "emptyDir", empty.iter().map(until_continued));
@@ -109,14 +111,33 @@ pub(super) fn with_new_claims(bench: &Bench<'_>) {
         bench.objects.claim(&claim, CLASS, json!({}));
         let visit = visit(bench, "new", turn, &PodVolume::Claim(&claim));
         settle(bench, &claim);
-        (begin, visit)
+        let in_calls =
+            (bench.mode == Mode::Attacher).then(|| seconds_in_calls(bench, turn.node, &claim));
+        (begin, visit, in_calls)
     });
-    let starts = starts_of(turns.iter().map(|(_, visit)| visit));
-    let sample = |((begin, _), start): (&(f64, Visit), &Start)| {
+    let starts = starts_of(turns.iter().map(|(_, visit, _)| visit));
+    let sample = |((begin, ..), start): (&(f64, Visit, _), &Start)| {
         Sample::new(*begin, &[("creation and scheduling", start.arrived)], start)
     };
     let samples: Vec<Sample> = turns.iter().zip(&starts).map(sample).collect();
     record_waits("claim", bench.mode.name(), &samples);
+    if bench.mode == Mode::Attacher {
+        let in_calls = turns.iter().filter_map(|(.., seconds)| *seconds);
+        record("calls", bench.mode.name(), in_calls);
+    }
+}
+
+/// How long the driver took to create, attach and mount a claim's volume, with the attacher.
+fn seconds_in_calls(bench: &Bench<'_>, node: &str, claim: &str) -> f64 {
+    let handle = bench.objects.bound(claim).handle;
+    let of_controller = Calls::so_far(bench.controller, &handle);
+    let of_node = Calls::so_far(&driver_on(node), &handle);
+    let seconds = |name: &&str| {
+        let seconds = of_controller.seconds(&[name]) + of_node.seconds(&[name]);
+        assert!(seconds > 0.0, "no trace has {name} for {claim}");
+        seconds
+    };
+    CONTROLLER_CALLS.iter().chain(NODE_CALLS).map(seconds).sum()
 }
 
 fn visit(bench: &Bench<'_>, prefix: &str, turn: &Turn, volume: &PodVolume<'_>) -> Visit {
@@ -124,12 +145,12 @@ fn visit(bench: &Bench<'_>, prefix: &str, turn: &Turn, volume: &PodVolume<'_>) -
     Visit::of(&pod, turn.node)
 }
 
-/// What a node's driver has done for a volume, by its trace: the begin, name and length of each operation.
+/// What a controller or a node's driver has done for a volume, by its trace: the begin, name and length of each operation.
 struct Calls(Vec<(u64, String, Duration)>);
 
 impl Calls {
-    fn so_far(node: &str, handle: &str) -> Self {
-        let operations = driver_on(node).operations(handle).unwrap().into_iter();
+    fn so_far(csi: &Csi, handle: &str) -> Self {
+        let operations = csi.operations(handle).unwrap().into_iter();
         let calls = operations.map(|one| {
             let took = Duration::from_nanos(one.total_nanos);
             (one.started_unix_nanos, one.name, took)
