@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use zvolt_lab::Vm;
 use zvolt_lab::orchestrator::{Csi, Wanted};
 use zvolt_lab::snapshots::ContentSource;
+use zvolt_lab::wait::{Wait, accept};
 use zvolt_proto::csi;
 
 use super::fixture::{Cluster, Controller};
@@ -134,8 +135,14 @@ fn a_thousand_volumes_cost_no_requests_and_little_memory() {
         begin.elapsed()
     ));
 
-    // By then the agent has finished checking the pools that were just written to.
+    // After its start, the agent reads each dataset once to find the trash, and checks the pools that were just written to.
     thread::sleep(IDLE);
+    let ticks = || Usage::of_driver_on(cluster.agent.vm()).ticks;
+    Wait::seconds(300).until("the agent has searched its pool", || {
+        let before = ticks();
+        thread::sleep(Duration::from_secs(5));
+        accept(ticks() - before, |spent| *spent < 10)
+    });
     let measure = || {
         (
             Usage::of_local(controller.pid()),
