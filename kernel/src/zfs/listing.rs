@@ -57,6 +57,7 @@ impl Zfs {
             if let Some(error) = read_error {
                 return Err(error);
             }
+            // A listing that `renew` has ended fails here with an unrelated error, but nobody waits for it.
             walked.map_err(|failure| error::libzfs_failed(call, &open.name(), failure))?;
             // If the pool is exported meanwhile, libzfs ends the list early and reports no error (`zfs_do_list_ioctl`).
             open_dataset(open.handle(), &name).map(|_| results)

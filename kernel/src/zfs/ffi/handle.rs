@@ -194,7 +194,8 @@ impl<'h> Dataset<'h> {
         self.handle.outcome(code)
     }
 
-    /// Calls `act` on each child or snapshot of this dataset, in no particular order. If it returns `false`, the call ends and fails.
+    /// Calls `act` on each child or snapshot of this dataset, in no particular order. If it returns `false`, the call fails with
+    /// whatever error libzfs had last. A panic in it aborts the process.
     pub(in crate::zfs) fn for_each_relative(
         &self,
         relatives: Relatives,
