@@ -132,6 +132,8 @@ pub struct ZvolNamespace {
     pub nguid: [u8; 16],
     /// Whether the node gets a path that it cannot use yet.
     pub is_paused: bool,
+    /// Whether the volume has a filesystem, and the namespace is for readers.
+    pub is_for_read_only_mounts: bool,
 }
 
 impl ops::Step for NvmeAct {

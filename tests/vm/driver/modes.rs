@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use tonic::{Code, Status};
 use zvolt_lab::Vm;
 use zvolt_lab::fleet::KUBELET;
-use zvolt_lab::orchestrator::{Wanted, create_request};
+use zvolt_lab::orchestrator::{Wanted, create_request, single_writer};
 use zvolt_proto::csi;
 use zvolt_proto::csi::volume_capability::access_mode::Mode;
 use zvolt_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume};
 
-use crate::fleet::{Fleet, assert_refused};
+use crate::fleet::{Fleet, SOON, assert_refused};
 
-/// A raw volume with one access mode.
+/// A volume with one access mode.
 struct Shared<'a> {
     fleet: &'a Fleet,
     id: &'static str,
@@ -34,6 +34,21 @@ impl<'a> Shared<'a> {
         request.volume_capabilities = vec![this.capability.clone()];
         fleet.controller.create_raw(request).unwrap();
         this
+    }
+
+    /// A volume with a filesystem that exists already, for many readers.
+    fn readers_of(fleet: &'a Fleet, id: &'static str, fs_type: &str) -> Self {
+        let capability = csi::VolumeCapability {
+            access_mode: Some(AccessMode {
+                mode: Mode::MultiNodeReaderOnly.into(),
+            }),
+            ..single_writer(fs_type)
+        };
+        Self {
+            fleet,
+            id,
+            capability,
+        }
     }
 
     fn attach(&self, node: &str, readonly: bool) -> Result<HashMap<String, String>, Status> {
@@ -256,6 +271,48 @@ fn rule_05_readers_cannot_write_whatever_they_do() {
     );
     writer.unmount_and_detach("node1");
     fleet.controller.delete(writer.id).unwrap();
+    fleet.assert_clean();
+}
+
+/// The reader on the storage host makes the zvol read-only, and the kernel's target opens no such device.
+#[test]
+fn rule_05_other_nodes_read_beside_a_reader_on_the_storage_host() {
+    if !crate::can_protect_writes() {
+        return;
+    }
+    let fleet = Fleet::fresh();
+    for (id, fs_type) in [("pvc-rox-ext4", "ext4"), ("pvc-rox-xfs", "xfs")] {
+        let volume = fleet.create(&Wanted::named(id).fs(fs_type).size(400 << 20));
+        volume.attach_and_mount("node0");
+        let write = format!("echo first > {}/file", volume.target());
+        fleet.vm("node0").ok(&write).unwrap();
+        volume.unmount_and_detach("node0");
+        let readers = Shared::readers_of(&fleet, id, fs_type);
+        let (nodes, file) = (["storage0", "node0"], readers.target() + "/file");
+        for node in nodes {
+            readers.attach_and_mount(node, true);
+        }
+        for node in nodes {
+            let check = format!("! touch {file} && cat {file}");
+            assert_eq!(fleet.vm(node).ok(&check).unwrap(), "first\n");
+            readers.unmount_and_detach(node);
+        }
+        volume.delete();
+    }
+
+    // Only that flag protects a raw volume, so it stays.
+    let raw = Shared::raw(&fleet, "pvc-rox-raw", Mode::MultiNodeReaderOnly);
+    raw.attach_and_mount("storage0", true);
+    let refused = raw.attach("node0", true).unwrap_err();
+    assert!(
+        refused.message().contains("has made it read-only"),
+        "{refused}"
+    );
+    assert!(!raw.write("storage0", "no"), "storage0 must not write");
+    raw.unmount_and_detach("storage0");
+    SOON.until("node0 is admitted", || raw.attach("node0", true));
+    raw.unmount_and_detach("node0");
+    fleet.controller.delete(raw.id).unwrap();
     fleet.assert_clean();
 }
 

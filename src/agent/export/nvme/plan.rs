@@ -305,6 +305,8 @@ impl<'a> NvmeExport<'a> {
                 uuid,
                 nguid,
                 is_paused: false,
+                is_for_read_only_mounts: needs_protection
+                    && self.volume.filesystem_on_zvol().is_some(),
             }));
         }
         if needs_protection && (is_missing || !self.is_write_protected(subsystem)) {

@@ -4,6 +4,7 @@ pub(crate) mod backlog;
 pub(crate) mod drain;
 pub(crate) mod loopback;
 pub(crate) mod namespace_ids;
+mod read_only_flag;
 pub(crate) mod target;
 
 use std::net::SocketAddr;

@@ -8,8 +8,8 @@ use zvolt_kernel::nvmet::{NamespaceSpec, ObservedNamespace, ObservedSubsystem, T
 use zvolt_kernel::{block, keyring};
 
 use super::backlog::{Backlogs, Change};
-use super::drain;
 use super::loopback::Loopback;
+use super::{drain, read_only_flag};
 use crate::agent::host::access::Access;
 use crate::agent::host::access::ports::Ports;
 use crate::agent::host::config::{AgentConfig, Roots};
@@ -192,7 +192,13 @@ impl KernelTarget {
             self.target
                 .hold_back_after_pause(&backing.nqn, backing.nsid)?;
         }
-        let converged = self.target.converge_namespace(&backing.nqn, &namespace);
+        let converge = || Ok(self.target.converge_namespace(&backing.nqn, &namespace)?);
+        let converged = converge().or_else(|failure: Failure| {
+            match read_only_flag::lift(backing, &namespace.device)? {
+                true => converge(),
+                false => Err(failure),
+            }
+        });
         // Even after a failure the namespace may be enabled, and then this act is not repeated.
         self.backlogs.note(Change::Exported {
             nqn: backing.nqn.clone(),
@@ -201,7 +207,7 @@ impl KernelTarget {
             dataset: backing.dataset.clone(),
             is_held_back,
         });
-        Ok(converged.map(drop)?)
+        converged.map(drop)
     }
 
     fn note_closed(&self, nqn: &str, nsid: u32) {
