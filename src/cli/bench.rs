@@ -84,6 +84,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
         );
     }
     end_older_mounts(&published, &node_id)?;
+    // That has waited for the pool, and the agent may have admitted a node meanwhile.
+    refuse_if_used(&inspect(&options.kubelet, Some(&subject))?, handle)?;
     let job = Job {
         socket: options.endpoint.path().to_owned(),
         rounds: options.rounds,

@@ -125,15 +125,19 @@ pub(super) fn attach(options: &Attach) -> Result<Exit> {
         target,
     };
     end_older_mounts(&request.target, &caller.node_id)?;
+    // That has waited for the pool, and the agent may have admitted a node meanwhile.
+    let check_again = || match request.target {
+        Published::Device(_) => refuse_if_nodes_allowed(&inspect_for(common)?, &common.volume),
+        _ => Ok(()),
+    };
+    check_again()?;
     let outcome = caller.node.stage(&request, Instant::now() + TIMEOUT);
     if outcome.is_ok() && is_raw_zvol(&request.target, &caller.node_id) {
         by_hand::mark(&common.volume)?;
     }
-    // Check again, and unmount if the check fails: the agent may have admitted a node before our mount was complete.
+    // The agent notices us only when the mount is complete.
     if outcome.is_ok()
-        && matches!(request.target, Published::Device(_))
-        && let Err(error) = inspect_for(common)
-            .and_then(|machine| refuse_if_nodes_allowed(&machine, &common.volume))
+        && let Err(error) = check_again()
     {
         by_hand::unmark(&common.volume)?;
         let deadline = Instant::now() + TIMEOUT;
@@ -175,6 +179,13 @@ pub(super) fn publish(options: &Publish) -> Result<Exit> {
         refuse_if_nodes_allowed(&caller.machine, &common.volume)?;
         end_older_mounts(&target, &caller.node_id)?;
         by_hand::mark(&common.volume)?;
+        // The agent notices us only by the mark, and may have admitted a node before it.
+        let alone = inspect_for(common)
+            .and_then(|machine| refuse_if_nodes_allowed(&machine, &common.volume));
+        if alone.is_err() {
+            by_hand::unmark(&common.volume)?;
+        }
+        alone?;
     }
     let request = PublishRequest {
         target_path,

@@ -5,7 +5,7 @@ use zvolt_lab::earlier::{EarlierDriver, runs_on};
 use zvolt_lab::fleet::STORE;
 use zvolt_lab::install::DRIVER;
 use zvolt_lab::orchestrator::Wanted;
-use zvolt_lab::{BOOT, Vm};
+use zvolt_lab::{BOOT, Vm, quote};
 
 use crate::fleet::{Fleet, SOON, TestVolume, lab, retry_while_busy};
 
@@ -69,6 +69,44 @@ fn rule_04_an_attach_by_hand_after_a_boot_keeps_the_node_away_and_ends_its_mount
     assert_withheld(storage);
     storage.ok(&format!("{DRIVER} detach {ID}")).unwrap();
     assert_mount_ends(&fleet);
+    fleet.assert_clean();
+}
+
+/// The commands look at the exports first, and then wait: for the pool, or as here for their context.
+#[test]
+fn rule_04_a_command_by_hand_gives_way_to_a_node_that_was_admitted_meanwhile() {
+    let fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    for (fs_type, command) in [("ext4", "attach"), (RAW, "publish --attached /run/unused")] {
+        let volume = fleet.create(&Wanted::named(ID).fs(fs_type));
+        let context = serde_json::to_string(&volume.attach("storage0").unwrap()).unwrap();
+        volume.detach("storage0").unwrap();
+        storage.ok("dmesg -C && mkfifo /run/context.fifo").unwrap();
+        let script = format!("{DRIVER} {command} {ID} /run/by-hand --context /run/context.fifo");
+        let by_hand = storage.spawn(&script).unwrap();
+        let feed = format!(
+            "exec > /run/context.fifo && rm /run/context.fifo && until {IS_EXPORTED} >&2; do sleep 0.2; done; printf %s {}",
+            quote(&context)
+        );
+        let feed = storage.spawn(&feed).unwrap();
+        SOON.until_ok(storage, "test ! -e /run/context.fifo");
+        volume.attach("node0").unwrap();
+        feed.wait().unwrap();
+
+        let refused = by_hand.wait().unwrap();
+        assert!(
+            refused.stderr.contains("is let in to volume"),
+            "{refused:?}"
+        );
+        let log = storage.kernel_log().unwrap();
+        assert!(!log.contains("EXT4-fs (zd"), "it was mounted: {log}");
+        volume.detach("node0").unwrap();
+        // The command has left no mark that keeps nodes away.
+        volume.attach_and_mount("node0");
+        volume.unmount_and_detach("node0");
+        volume.delete();
+        storage.ok("rm -df /run/by-hand").unwrap();
+    }
     fleet.assert_clean();
 }
 
