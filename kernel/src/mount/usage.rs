@@ -58,12 +58,21 @@ pub fn ext4_errors(sys: &Path, block: &str) -> Result<Option<u64>, SysError> {
     attr::parse_if_present(&path, |text| text.parse().ok())
 }
 
-/// Whether the last error that an ext4 has recorded is that it found its journal aborted. That may have been in an earlier mount.
+/// Whether the last error that an ext4 has recorded is that it found its journal aborted, or the `EROFS` that a call got for it. That may
+/// have been in an earlier mount.
 pub(super) fn has_ext4_recorded_an_abort(sys: &Path, block: &str) -> Result<bool, SysError> {
+    /// `EXT4_ERR_EROFS` (`fs/ext4/ext4.h`).
+    const READ_ONLY: &str = "8";
     check_entry("open", block.as_ref())?;
-    let path = sys.join("fs/ext4").join(block).join("last_error_func");
-    let found = attr::parse_if_present(&path, |text| Some(text == "ext4_journal_check_start"))?;
-    Ok(found == Some(true))
+    let has = |name: &str, value: &str| {
+        let path = sys.join("fs/ext4").join(block).join(name);
+        let found = attr::parse_if_present(&path, |text| Some(text == value))?;
+        Ok::<_, SysError>(found == Some(true))
+    };
+    Ok(
+        has("last_error_func", "ext4_journal_check_start")?
+            || has("last_error_errcode", READ_ONLY)?,
+    )
 }
 
 /// The device name and error count of each mounted ext4 that has recorded errors (`<sys>/fs/ext4`). This needs one small read for each

@@ -99,6 +99,10 @@ fn fault_a_filesystem_that_has_shut_down_is_told_from_one_with_errors() {
             wait_for_fault(&volume, node, cause);
             assert_eq!(is_inaccessible(&volume, node), reaction != "continue");
         }
+        // On some kernels, this replaces the last error that ext4 has recorded.
+        let create = format!("! mkdir {path}/folder && sleep 1");
+        fleet.vm(node).ok(&create).unwrap();
+        wait_for_fault(&volume, node, "FilesystemShutDown");
         remove(&volume, node);
     }
     let volume = fleet.create(&Wanted::named("shut").fs("xfs").size(320 << 20));
