@@ -47,7 +47,7 @@ pub use paths::{
 pub use selinux::has_selinux;
 pub use sync::Filesystem;
 pub use systemd::unmount_before_network;
-pub use usage::{Amount, Usage, ext4_errors, ext4_with_errors, usage_of};
+pub use usage::{Amount, Usage, ext4_errors, ext4_with_errors, is_mounted_from, usage_of};
 
 /// A filesystem to mount.
 #[derive(Debug, Clone)]

@@ -58,6 +58,12 @@ pub fn ext4_errors(sys: &Path, block: &str) -> Result<Option<u64>, SysError> {
     attr::parse_if_present(&path, |text| text.parse().ok())
 }
 
+/// Whether an ext4 or XFS is mounted from the device `block`, in any mount namespace. These entries of `<sys>/fs` appear only when the
+/// mount has dealt with its journal (`ext4_register_sysfs`, `xfs_log_mount`).
+pub fn is_mounted_from(sys: &Path, block: &str) -> Result<bool, SysError> {
+    Ok(ext4_errors(sys, block)?.is_some() || sys.join("fs/xfs").join(block).join("log").exists())
+}
+
 /// Whether the last error that an ext4 has recorded is that it found its journal aborted, or the `EROFS` that a call got for it. That may
 /// have been in an earlier mount.
 pub(super) fn has_ext4_recorded_an_abort(sys: &Path, block: &str) -> Result<bool, SysError> {

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Instant;
 
 use uuid::Uuid;
+use zvolt_kernel::block::Access;
 use zvolt_kernel::nvmet::{ObservedNamespace, ObservedSubsystem, SubsystemSpec};
 
 use super::failure::Failure;
@@ -132,8 +133,8 @@ pub struct ZvolNamespace {
     pub nguid: [u8; 16],
     /// Whether the node gets a path that it cannot use yet.
     pub is_paused: bool,
-    /// Whether the volume has a filesystem, and the namespace is for readers.
-    pub is_for_read_only_mounts: bool,
+    /// How nodes mount the namespace; `None` for a raw volume, and in a move.
+    pub mounts: Option<Access>,
 }
 
 impl ops::Step for NvmeAct {

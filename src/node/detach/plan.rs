@@ -160,12 +160,12 @@ pub(crate) fn unstage(volume: &str, observed: &UnstageState) -> Result<Vec<Unsta
             observed.busy_devices[0],
         )));
     }
-    // This comes before the unmount, because the zvol's device may not be found by the handle afterwards.
-    if let Some((zvol, Access::ReadOnly)) = observed.zvol {
-        plan.push(UnstageStep::AllowWrites(zvol));
-    }
     if is_mounted {
         plan.extend([UnstageStep::Unmount, UnstageStep::DropCopies]);
+    }
+    // This comes after the unmount, in which even a read-only XFS would write to its log (rule 5).
+    if let Some((zvol, Access::ReadOnly)) = observed.zvol {
+        plan.push(UnstageStep::AllowWrites(zvol));
     }
     // Flush explicitly: the NVMe target keeps the zvol open, so the last local close does not write back its dirty pages. If they were
     // written later, they would overwrite what another node has written in the meantime.

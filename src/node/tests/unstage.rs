@@ -64,9 +64,9 @@ fn unstage_makes_a_read_only_zvol_writable_again() {
     assert_eq!(
         unstage("pvc-1", &observed).expect("a plan"),
         [
-            UnstageStep::AllowWrites(ZVOL),
             UnstageStep::Unmount,
             UnstageStep::DropCopies,
+            UnstageStep::AllowWrites(ZVOL),
             UnstageStep::FlushZvol(ZVOL)
         ]
     );

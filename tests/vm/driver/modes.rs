@@ -292,11 +292,23 @@ fn rule_05_other_nodes_read_beside_a_reader_on_the_storage_host() {
         for node in nodes {
             readers.attach_and_mount(node, true);
         }
+        let digest = || {
+            let script = format!("dd if=/dev/zvol/tank/csi/block/{id} bs=4M iflag=direct | cksum");
+            fleet.vm("storage0").ok(&script).unwrap()
+        };
+        let before = digest();
         for node in nodes {
             let check = format!("! touch {file} && cat {file}");
             assert_eq!(fleet.vm(node).ok(&check).unwrap(), "first\n");
             readers.unmount_and_detach(node);
         }
+        assert_eq!(digest(), before, "a reader has written to {id}");
+        // A stage that fails leaves the flag behind.
+        let set_flag = format!("blockdev --setro /dev/zvol/tank/csi/block/{id}");
+        fleet.vm("storage0").ok(&set_flag).unwrap();
+        volume.attach_and_mount("node0");
+        fleet.vm("node0").ok(&(write + " && sync")).unwrap();
+        volume.unmount_and_detach("node0");
         volume.delete();
     }
 

@@ -204,7 +204,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
                     uuid: found.uuid,
                     nguid: found.nguid,
                     is_paused: state == PathState::Paused,
-                    is_for_read_only_mounts: false,
+                    mounts: None,
                 }))?;
             }
         }

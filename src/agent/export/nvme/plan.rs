@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
+use zvolt_kernel::block::Access;
 use zvolt_kernel::nvmet::{ObservedSubsystem, SubsystemSpec};
 
 use super::namespaces::{
@@ -298,6 +299,10 @@ impl<'a> NvmeExport<'a> {
             }));
         }
         if is_missing {
+            let access = match needs_protection {
+                true => Access::ReadOnly,
+                false => Access::ReadWrite,
+            };
             acts.push(NvmeAct::Namespace(ZvolNamespace {
                 nqn: nqn.clone(),
                 nsid: *nsid,
@@ -305,8 +310,7 @@ impl<'a> NvmeExport<'a> {
                 uuid,
                 nguid,
                 is_paused: false,
-                is_for_read_only_mounts: needs_protection
-                    && self.volume.filesystem_on_zvol().is_some(),
+                mounts: self.volume.filesystem_on_zvol().map(|_| access),
             }));
         }
         if needs_protection && (is_missing || !self.is_write_protected(subsystem)) {

@@ -4,28 +4,46 @@
 use std::path::Path;
 
 use zvolt_kernel::block::{self, Access};
+use zvolt_kernel::mount;
 
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::ZvolNamespace;
 use crate::model::volume::reason;
 
-/// Clears the flag of a zvol that could not be exported, if a read-only mount protects it instead. Returns whether it had the flag.
-pub(super) fn lift(backing: &ZvolNamespace, device: &Path) -> Result<bool, Failure> {
+/// Calls `enable`. If that fails and the zvol has the flag, calls it again without the flag, provided that no reader could write meanwhile.
+pub(super) fn export(
+    sys: &Path,
+    backing: &ZvolNamespace,
+    device: &Path,
+    enable: impl Fn() -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let Err(failure) = enable() else {
+        return Ok(());
+    };
     let file = block::open(device)?;
     if !block::is_read_only(&file, device)? {
-        return Ok(false);
+        return Err(failure);
     }
-    // Until the reader has mounted the zvol, the flag keeps XFS from replaying its log.
-    if backing.is_for_read_only_mounts
-        && block::is_held(device)?
-        && block::set_access(&file, device, Access::ReadWrite)? == Access::ReadWrite
-    {
-        return Ok(true);
+    let is_safe = match backing.mounts {
+        // The read-only mount protects the zvol. While XFS is being mounted, only the flag keeps it from writing to its log.
+        Some(Access::ReadOnly) => {
+            mount::is_mounted_from(sys, &block::kernel_name(sys, block::dev_id(device)?)?)?
+        }
+        // A reader whose mount has failed leaves the flag behind.
+        Some(Access::ReadWrite) => !block::is_held(device)?,
+        None => false,
+    };
+    if !is_safe || block::set_access(&file, device, Access::ReadWrite)? == Access::ReadOnly {
+        let dataset = &backing.dataset;
+        let message = format!(
+            "{dataset} cannot be exported, because a reader on the storage host or a ZFS property has made it read-only: stop that pod, \
+             run zvolt detach, or see zfs get readonly {dataset}"
+        );
+        return Err(Failure::transient(reason::KERNEL, message));
     }
-    let dataset = &backing.dataset;
-    let message = format!(
-        "{dataset} cannot be exported, because a reader on the storage host or a ZFS property has made it read-only: stop that pod, \
-         run zvolt detach, or see zfs get readonly {dataset}"
-    );
-    Err(Failure::transient(reason::KERNEL, message))
+    let enabled = enable();
+    if backing.mounts == Some(Access::ReadOnly) {
+        block::set_access(&file, device, Access::ReadOnly)?;
+    }
+    enabled
 }

@@ -192,12 +192,9 @@ impl KernelTarget {
             self.target
                 .hold_back_after_pause(&backing.nqn, backing.nsid)?;
         }
-        let converge = || Ok(self.target.converge_namespace(&backing.nqn, &namespace)?);
-        let converged = converge().or_else(|failure: Failure| {
-            match read_only_flag::lift(backing, &namespace.device)? {
-                true => converge(),
-                false => Err(failure),
-            }
+        let converged = read_only_flag::export(&self.sys, backing, &namespace.device, || {
+            let converged = self.target.converge_namespace(&backing.nqn, &namespace);
+            Ok(converged.map(drop)?)
         });
         // Even after a failure the namespace may be enabled, and then this act is not repeated.
         self.backlogs.note(Change::Exported {
@@ -207,7 +204,7 @@ impl KernelTarget {
             dataset: backing.dataset.clone(),
             is_held_back,
         });
-        converged.map(drop)
+        converged
     }
 
     fn note_closed(&self, nqn: &str, nsid: u32) {
