@@ -153,8 +153,8 @@ pub enum DatasetAct {
         /// How the volume is used.
         mode: VolumeMode,
     },
-    /// Fail while `zvolt attach` has this raw zvol.
-    CheckNotAttachedByHand {
+    /// Fail while `zvolt attach` has this raw zvol, or while something in it is mounted on this host.
+    CheckNotUsedByHand {
         /// Full dataset name.
         dataset: String,
     },
@@ -237,7 +237,7 @@ impl ops::Step for DatasetAct {
             Self::Format { .. } => "zvol.format",
             Self::RecordFormat { .. } => "zfs.record-format",
             Self::ReplayJournal { .. } => "zvol.replay",
-            Self::CheckUnused { .. } | Self::CheckNotAttachedByHand { .. } => "zvol.released",
+            Self::CheckUnused { .. } | Self::CheckNotUsedByHand { .. } => "zvol.released",
             Self::CheckImportable { .. } | Self::CheckUnmounted { .. } => "import.check-users",
             Self::CheckEnd { .. } => "import.check-end",
             Self::Destroy { .. } => "zfs.destroy",

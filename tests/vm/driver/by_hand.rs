@@ -85,6 +85,37 @@ fn rule_04_no_node_is_admitted_while_a_raw_zvol_is_attached_by_hand() {
 }
 
 #[test]
+fn rule_04_no_node_is_admitted_while_something_in_a_raw_zvol_is_mounted() {
+    let fleet = Fleet::fresh();
+    let storage = fleet.vm(STORAGE);
+    let volume = fleet.create(&Wanted::named("pvc-image").fs(RAW));
+    let zvol = "/dev/zvol/tank/csi/block/pvc-image";
+    let hasty = fleet.controller.within(Duration::from_secs(3));
+    let map = format!("dmsetup create guest --table \"0 65536 linear {zvol} 0\"");
+    let format = format!("udevadm settle; mkdir -p /run/image; mkfs.ext4 -q {zvol} 32M");
+    storage.ok(&format).unwrap();
+    for mount in [
+        format!("mount {zvol} /run/image"),
+        format!("mount -o loop {zvol} /run/image"),
+        format!("udevadm settle; {map} && mount /dev/mapper/guest /run/image"),
+    ] {
+        storage.ok(&mount).unwrap();
+        for node in [STORAGE, NODE] {
+            let refused = retry_until_explained(|| hasty.controller_publish(&volume.id, node, RAW));
+            assert_refused(refused, Code::DeadlineExceeded, &["/run/image"]);
+            volume.detach(node).unwrap();
+        }
+        storage.ok("umount /run/image").unwrap();
+    }
+    // The table alone is what LVM leaves on any zvol that has a physical volume.
+    volume.attach_and_mount(NODE);
+    volume.unmount_and_detach(NODE);
+    storage.ok("dmsetup remove --retry guest").unwrap();
+    volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
 fn rule_04_no_node_is_admitted_after_an_attach_that_came_between_check_and_export() {
     let mut fleet = Fleet::fresh();
     let storage = fleet.vm(STORAGE);

@@ -534,7 +534,7 @@ impl Datasets for SimHost {
                 zvol.set("refreservation", &full(*volsize).to_string());
             }
             DatasetAct::CheckUnused { dataset, .. }
-            | DatasetAct::CheckNotAttachedByHand { dataset }
+            | DatasetAct::CheckNotUsedByHand { dataset }
             | DatasetAct::CheckImportable { dataset } => {
                 let world = self.world.lock().unwrap();
                 if world.held_here.contains(dataset) {

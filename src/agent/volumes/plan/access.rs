@@ -61,7 +61,7 @@ pub(super) fn admit_local_consumer(volume: &Volume) -> Plan {
     published.push(local);
     published.sort();
     let status = status::admitted(volume, published, volume.admissions());
-    let steps = check_not_attached_by_hand(volume).into_iter();
+    let steps = check_not_used_by_hand(volume).into_iter();
     Plan::Run(
         operation::PUBLISH,
         steps.chain([VolumeStep::status(status)]).collect(),
@@ -76,14 +76,14 @@ pub(super) fn check_not_mounted_here(volume: &Volume) -> Option<VolumeStep> {
     (is_first && is_mountable).then(|| check_unused_here(volume))
 }
 
-/// The same for a raw volume, also before a pod of the storage host gets it. Only `zvolt attach` counts, because tools such as LVM open any
-/// zvol on which they recognise their data, without writing to it.
-pub(super) fn check_not_attached_by_hand(volume: &Volume) -> Option<VolumeStep> {
+/// The same for a raw volume, also before a pod of the storage host gets it. Only `zvolt attach` and mounts count, because tools such as LVM
+/// open any zvol on which they recognise their data, without writing to it.
+pub(super) fn check_not_used_by_hand(volume: &Volume) -> Option<VolumeStep> {
     let is_first = volume.status.published_initiators.is_empty();
     let is_raw =
         volume.spec.volume_type == VolumeType::Block && volume.filesystem_on_zvol().is_none();
     let dataset = volume.dataset();
-    (is_first && is_raw).then(|| VolumeStep::of(DatasetAct::CheckNotAttachedByHand { dataset }))
+    (is_first && is_raw).then(|| VolumeStep::of(DatasetAct::CheckNotUsedByHand { dataset }))
 }
 
 /// Before an admission is replaced, checks that the storage host does not use the zvol behind the store's back: by hand, or for a pod that
@@ -98,7 +98,7 @@ pub(super) fn check_before_replacement(volume: &Volume, has_ended: bool) -> Opti
     let dataset = volume.dataset();
     Some(match has_ended || volume.filesystem_on_zvol().is_some() {
         true => check_unused_here(volume),
-        false => VolumeStep::of(DatasetAct::CheckNotAttachedByHand { dataset }),
+        false => VolumeStep::of(DatasetAct::CheckNotUsedByHand { dataset }),
     })
 }
 

@@ -29,7 +29,7 @@ use std::collections::BTreeSet;
 use zvolt_kernel::zfs::PoolState;
 
 use self::access::{
-    admit_local_consumer, check_not_attached_by_hand, check_not_mounted_here, fence, mapped_hosts,
+    admit_local_consumer, check_not_mounted_here, check_not_used_by_hand, fence, mapped_hosts,
 };
 use self::observed::ObservedVolume;
 use self::preconditions::Content;
@@ -235,14 +235,14 @@ fn plan_for_dataset(
     let local = volume.local_consumer();
     let local = mapped_hosts(volume).find(|host| Some(host) == local.as_ref());
     let admits = !admission.is_empty() || local.is_some();
-    steps.extend(check_not_attached_by_hand(volume).filter(|_| admits));
+    steps.extend(check_not_used_by_hand(volume).filter(|_| admits));
     steps.extend(steps_of(admission));
     steps.extend(steps_of(export.link(HostPhase::Pending)));
     let admissions = export.admissions();
     // `zvolt attach` sees the export from here on, but may have come since the first check. The node waits for the status.
     if !admissions.is_empty() {
         steps.extend(check_not_mounted_here(volume));
-        steps.extend(check_not_attached_by_hand(volume));
+        steps.extend(check_not_used_by_hand(volume));
     }
     let remote = admissions.iter().map(|a| a.host().to_owned());
     let published: BTreeSet<String> = remote.chain(local).collect();

@@ -104,7 +104,7 @@ pub(crate) fn checks_on_host(volume: &Volume, name: &str) -> Vec<DatasetAct> {
     acts.push(match (volume.spec.volume_type, volume.spec.volume_mode) {
         (VolumeType::Filesystem, _) => DatasetAct::CheckUnmounted { dataset },
         (_, VolumeMode::Filesystem) => DatasetAct::CheckEnd { dataset },
-        (_, VolumeMode::Block) => DatasetAct::CheckNotAttachedByHand { dataset },
+        (_, VolumeMode::Block) => DatasetAct::CheckNotUsedByHand { dataset },
     });
     acts
 }

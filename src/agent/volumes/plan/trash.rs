@@ -48,7 +48,7 @@ pub(super) fn set_aside(volume: &Volume, found: &Dataset, record: Aside) -> Vec<
             .into(),
         );
         acts.push(
-            DatasetAct::CheckNotAttachedByHand {
+            DatasetAct::CheckNotUsedByHand {
                 dataset: dataset.clone(),
             }
             .into(),

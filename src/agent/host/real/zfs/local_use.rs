@@ -55,8 +55,35 @@ pub(crate) fn destroy(
     }
 }
 
-/// Fails while `zvolt attach` has this raw zvol.
-pub(crate) fn check_not_attached_by_hand(dataset: &str) -> Result<(), Failure> {
+/// Fails while `zvolt attach` has this raw zvol, or while something in it is mounted on this host.
+pub(crate) fn check_not_used_by_hand(zvols: &Zvols, dataset: &str) -> Result<(), Failure> {
+    check_not_attached_by_hand(dataset)?;
+    let Some(device) = zvols.find(dataset)?.map(|zvol| zvol.device) else {
+        return Ok(());
+    };
+    let sys = Path::new("/sys");
+    let disk = block::kernel_name(sys, block::dev_id(&device)?)?;
+    match block::mounted_part(sys, Path::new("/dev"), &disk)? {
+        None => Ok(()),
+        Some(part) => Err(Failure::transient(
+            reason::BUSY,
+            format!(
+                "{dataset} {USED_HERE}: {}: end that use",
+                describe_hold(&part)
+            ),
+        )),
+    }
+}
+
+fn describe_hold(device: &Path) -> String {
+    let users = users::of_device(device);
+    let users = users
+        .as_deref()
+        .unwrap_or("a mount that no process sees, or a part of the kernel");
+    format!("{} is mounted or held by {users}", device.display())
+}
+
+fn check_not_attached_by_hand(dataset: &str) -> Result<(), Failure> {
     match names::handle_of_any_zvol(dataset) {
         Some(handle) if by_hand::is_marked(&handle)? => Err(Failure::transient(
             reason::BUSY,
@@ -80,9 +107,8 @@ pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Re
     let path = device.display();
     if block::is_held(&device)? {
         return Err(busy(format!(
-            "{path} is mounted or held by {}: unpublish and unstage it, or end that use",
-            users::of_device(&device)
-                .unwrap_or("a mount that no process sees, or a part of the kernel".into())
+            "{}: unpublish and unstage it, or end that use",
+            describe_hold(&device)
         )));
     }
     if mode == VolumeMode::Filesystem {

@@ -213,8 +213,8 @@ impl Datasets for KernelHost {
             DatasetAct::CheckImportable { dataset } => import_users::check(self, dataset),
             DatasetAct::CheckUnmounted { dataset } => import_users::check_unmounted(dataset),
             DatasetAct::CheckEnd { dataset } => import_end::check_end(&self.zvols, dataset),
-            DatasetAct::CheckNotAttachedByHand { dataset } => {
-                local_use::check_not_attached_by_hand(dataset)
+            DatasetAct::CheckNotUsedByHand { dataset } => {
+                local_use::check_not_used_by_hand(&self.zvols, dataset)
             }
             DatasetAct::CheckUnused { dataset, mode } => {
                 local_use::check_unused(&self.zvols, dataset, *mode)

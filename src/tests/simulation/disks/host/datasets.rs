@@ -161,7 +161,7 @@ impl Datasets for SimHost {
             }
             DatasetAct::ReplayJournal { dataset, uuid } => zfs.replay_journal(dataset, *uuid),
             // Nothing on a simulated storage host uses a volume.
-            DatasetAct::CheckUnused { .. } | DatasetAct::CheckNotAttachedByHand { .. } => Ok(()),
+            DatasetAct::CheckUnused { .. } | DatasetAct::CheckNotUsedByHand { .. } => Ok(()),
             DatasetAct::CheckImportable { .. }
             | DatasetAct::CheckUnmounted { .. }
             | DatasetAct::CheckEnd { .. } => {
