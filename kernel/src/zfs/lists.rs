@@ -7,10 +7,14 @@ use super::ffi::nvlist::NvList;
 use super::{Error, Zfs, name};
 use crate::error::{Errno, SysError};
 
+/// The last character of an entry that ordinary ones do not push out of its list.
+pub const PIN: char = '!';
+
 impl Zfs {
-    /// Prepends text and a space to a user property, and truncates the value to `limit` bytes. `additions` maps datasets of `pool` to their
-    /// text. The text is not added if the value already contains it. An inherited or received value is treated as empty. A dataset that
-    /// does not exist is skipped.
+    /// Prepends text and a space to a user property. `additions` maps datasets of `pool` to their text. The text is not added if the value
+    /// already contains it. An inherited or received value is treated as empty. A dataset that does not exist is skipped.
+    ///
+    /// Entries that begin after `limit` bytes are dropped. Those that end in [`PIN`] stay, as far as they fit into twice that size.
     ///
     /// All datasets change in one transaction group, and the call returns when that is on disk. After an error, some may have changed.
     pub fn prepend_to_lists(
@@ -51,6 +55,20 @@ const CALL: &str = "zfs.sync.set_prop";
 const PREPEND: &CStr = c"
     local arg = ...
     local property, limit = arg['@property'], tonumber(arg['@limit'])
+    local function shorten(list)
+        local border = string.find(list, ' ', limit, true)
+        if border == nil then
+            return list
+        end
+        local kept = string.sub(list, 1, border - 1)
+        for entry in string.gmatch(string.sub(list, border), ' [^ !]+!') do
+            if #kept + #entry > 2 * limit then
+                break
+            end
+            kept = kept .. entry
+        end
+        return kept
+    end
     local failed = 0
     for dataset, list in pairs(arg) do
         if string.sub(dataset, 1, 1) ~= '@' and zfs.exists(dataset) then
@@ -58,7 +76,7 @@ const PREPEND: &CStr = c"
             if old ~= nil and source == dataset then
                 list = string.find(old, list, 1, true) and old or list .. ' ' .. old
             end
-            local errno = zfs.sync.set_prop(dataset, property, string.sub(list, 1, limit))
+            local errno = zfs.sync.set_prop(dataset, property, shorten(list))
             if errno ~= 0 then
                 failed = errno
             end

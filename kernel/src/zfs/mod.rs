@@ -71,6 +71,7 @@ pub use flush_defect::FlushDefect;
 pub use history::HistoryRecord;
 pub use import::{Label, LastHost, host_id};
 pub use keys::{Encryption, KeyUser, WrappingKey};
+pub use lists::PIN;
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};
 pub use progress::{ZvolThreads, unwritten_group};
 pub use records::{Record, Records, ZVOL_DATA};

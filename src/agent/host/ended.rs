@@ -1,6 +1,7 @@
 //! The entries of a dataset's record of ended admissions. An admission keeps its entry when its volume moves.
 
 use sha2::{Digest, Sha256};
+use zvolt_kernel::zfs::PIN;
 
 use super::properties::ENDED_DIGITS;
 use crate::model::share::Share;
@@ -19,6 +20,11 @@ pub fn entry(admission: &Admission) -> String {
         Admission::Namespace(admission) => digest(&admission.target_nqn, admission.nsid),
         Admission::Share(admission) => share_entry(&admission.share),
     }
+}
+
+/// The form of an entry that later detaches do not push out of the record. It contains the entry, which is all that a search looks for.
+pub fn pinned(entry: &str) -> String {
+    format!("{entry}{PIN}")
 }
 
 /// A second entry, for an admission whose volume has lost writes. The first does not keep readers away, because they can do no harm.

@@ -9,6 +9,7 @@ use super::write_caches::{
 };
 use super::*;
 use crate::agent::host::continuity::{FenceRecord, LogDevices};
+use crate::agent::host::properties::ENDED_MAX_ENTRIES;
 use crate::agent::host::properties::{WRITE_CACHE, WRITTEN_BY_HAND, property_name};
 use crate::agent::reconcile::progress::JUMP;
 use crate::agent::volumes::plan::ended;
@@ -196,6 +197,20 @@ fn rule_04_the_fence_of_an_unreachable_node_is_recorded_before_the_next_admissio
         start_again(&mut agent);
         assert!(!exported(&agent.host).contains(&old.nsid));
     }
+}
+
+#[test]
+fn rule_04_the_fence_of_an_unreachable_node_outlasts_any_number_of_detaches() {
+    let mut agent = published("", AttachMode::Pooled);
+    let (backup, old) = (current(&agent).status, admission(&agent));
+    agent.host.continuity.lock().unwrap().unheard = vec!["node0"];
+    for _ in 0..2 * ENDED_MAX_ENTRIES {
+        give_to(&agent, &["node1"]);
+        give_to(&agent, &[]);
+    }
+    agent.store.volumes.change("v", |v| v.status = backup);
+    start_again(&mut agent);
+    assert!(!exported(&agent.host).contains(&old.nsid));
 }
 
 #[test]

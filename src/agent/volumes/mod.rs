@@ -82,7 +82,7 @@ impl Reconciled for Volume {
 
     fn note_stored(&self, before: &Self, host: &impl Host) {
         for entry in ended::by_status(before, self) {
-            host.record_ended(&self.dataset(), entry);
+            host.record_ended(&self.dataset(), unheard_fences::pin_if_carried(self, entry));
         }
     }
 

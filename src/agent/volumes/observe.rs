@@ -151,7 +151,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         mut seen: ObservedVolume,
         timeline: &mut Timeline,
     ) -> Result<ObservedVolume, Failure> {
-        for _ in 0..=ENDED_MAX_ENTRIES {
+        for _ in 0..=2 * ENDED_MAX_ENTRIES {
             seen = self.observe_storage(volume, seen, &StartupPools::default(), timeline)?;
             if !ended::is_reused(volume, &seen) && !self.has_outdated_id(volume, &seen) {
                 return Ok(seen);

@@ -3,6 +3,7 @@
 //! A node that sees its fence drops its pending writes. One that this host does not hear may keep them, and only the pool's record keeps a
 //! restored store from letting them in. The fence cannot wait for that record, because the pool may hang. So the status carries the
 //! entries through crashes and moves, until the next admission has waited for them. That takes no additional write to the store.
+//! Such a node can stay away for any number of later admissions, so its entry is pinned.
 
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use super::plan::ended;
 use crate::agent::export::nvme::plan::is_for_readers;
 use crate::agent::host::Host;
 use crate::agent::host::continuity::FenceRecord;
+use crate::agent::host::ended::pinned;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::{ENDED, ENDED_DIGITS, ENDED_MAX_ENTRIES};
 use crate::agent::reconcile::Reconciler;
@@ -31,6 +33,14 @@ fn carried(volume: &Volume) -> impl Iterator<Item = String> {
         .map(str::to_owned)
 }
 
+/// What to record for an admission that this volume's status has just ended.
+pub(super) fn pin_if_carried(volume: &Volume, entry: String) -> String {
+    match carried(volume).any(|carried| carried == entry) {
+        true => pinned(&entry),
+        false => entry,
+    }
+}
+
 impl<S: Store, H: Host> Reconciler<S, H> {
     /// Has the carried entries written, if nodes use the volume or are about to. An earlier agent may have died before it could.
     pub(super) fn record_unheard_fences(&self, volume: &Volume) {
@@ -44,7 +54,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             .then(|| self.host.dataset(&dataset).ok()?)
             .flatten();
         let record = found.as_ref().and_then(|found| found.property(ENDED));
-        for entry in carried(volume) {
+        for entry in carried(volume).map(|entry| pinned(&entry)) {
             if !record.is_some_and(|record| record.contains(&entry)) {
                 self.host.record_ended(&dataset, entry);
             }

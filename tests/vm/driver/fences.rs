@@ -6,10 +6,11 @@
 use std::time::Duration;
 
 use zvolt_bench::job::RAW;
+use zvolt_lab::earlier::{EarlierDriver, runs_on};
 use zvolt_lab::fleet::{Member, STORE};
 use zvolt_lab::orchestrator::Wanted;
 
-use crate::fleet::{Fleet, TestVolume, lab};
+use crate::fleet::{Fleet, SOON, TestVolume, lab};
 use crate::shares;
 
 /// When the network of the node is cut, relative to the fence.
@@ -189,12 +190,52 @@ fn rule_04_a_fence_right_after_a_cut_link_outlasts_its_agent_and_a_restore() {
     );
 }
 
+#[test]
+fn rule_04_a_fence_outlasts_a_full_record_and_a_restore() {
+    check_restored_store(
+        Fleet::fresh(),
+        &Wanted::named("pvc-fenced").fs(RAW),
+        fill_the_record,
+    );
+}
+
+#[test]
+fn slow_upgrade_an_older_agent_finds_a_pinned_fence() {
+    let mut earlier = None;
+    let wanted = Wanted::named("pvc-fenced").fs(RAW);
+    check_restored_store(Fleet::fresh(), &wanted, |fleet| {
+        let storage = fleet.vm("storage0");
+        SOON.until_ok(storage, &format!("{GET_RECORD} | grep -F '!'"));
+        fleet.storage.stop().unwrap();
+        // Only the pinned entry is left, as after many detaches.
+        let pinned = format!("$({GET_RECORD} | grep -oE '[0-9a-f]+!')");
+        storage
+            .ok(&format!("zfs set {RECORD}={pinned} {DATASET}"))
+            .unwrap();
+        earlier = Some(EarlierDriver::install(lab(), "ab42570").unwrap());
+        fleet.storage.start().unwrap();
+        assert!(runs_on(storage).unwrap());
+    });
+}
+
+const DATASET: &str = "tank/csi/block/pvc-fenced";
+const RECORD: &str = "zfs.csi.randomvariable.co.uk:ended";
+const GET_RECORD: &str =
+    "zfs get -Ho value zfs.csi.randomvariable.co.uk:ended tank/csi/block/pvc-fenced";
+
+/// Leaves the pool as if the volume had been detached 256 more times.
+fn fill_the_record(fleet: &Fleet) {
+    fleet.storage.stop().unwrap();
+    let fill = format!("zfs set {RECORD}=\"$(seq -s ' ' -f %012g 256) $({GET_RECORD})\" {DATASET}");
+    fleet.vm("storage0").ok(&fill).unwrap();
+    fleet.storage.start().unwrap();
+}
+
 /// Leaves the pool as if the agent had died before it could record the fence.
 fn lose_the_record(fleet: &Fleet) {
     fleet.storage.kill().unwrap();
-    let forget =
-        "zpool sync tank; zfs inherit zfs.csi.randomvariable.co.uk:ended tank/csi/block/pvc-fenced";
-    fleet.vm("storage0").ok(forget).unwrap();
+    let forget = format!("zpool sync tank; zfs inherit {RECORD} {DATASET}");
+    fleet.vm("storage0").ok(&forget).unwrap();
     fleet.storage.start().unwrap();
 }
 

@@ -7,7 +7,7 @@ use super::{TestPool, get, must, zfs};
 const PROPERTY: &str = "uk.co.example.zvolt:list";
 
 #[test]
-fn a_list_keeps_its_newest_entries_and_inherits_none() {
+fn a_list_keeps_its_newest_and_its_pinned_entries_and_inherits_none() {
     let (zfs, pool) = (zfs(), TestPool::new());
     let [one, other, gone] = ["one", "other", "gone"].map(|name| pool.dataset(name));
     let root = one.split('/').next().unwrap();
@@ -26,4 +26,10 @@ fn a_list_keeps_its_newest_entries_and_inherits_none() {
     prepend(&[(&one, "d c"), (&other, "x")]);
     assert_eq!(get(&one, PROPERTY), "d c b");
     assert_eq!(get(&other, PROPERTY), "x");
+
+    prepend(&[(&one, "g! f! e!")]);
+    prepend(&[(&one, "j i h")]);
+    assert_eq!(get(&one, PROPERTY), "j i h g!");
+    prepend(&[(&one, "m l k")]);
+    assert_eq!(get(&one, PROPERTY), "m l k g!");
 }

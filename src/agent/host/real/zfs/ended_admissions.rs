@@ -8,7 +8,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use zvolt_kernel::zfs::{self, Properties, Zfs};
+use zvolt_kernel::zfs::{self, PIN, Properties, Zfs};
 
 use crate::agent::host::continuity::FenceRecord;
 use crate::agent::host::dataset::pool_of;
@@ -227,11 +227,20 @@ pub(crate) fn add_to(properties: &mut Properties, word: &str) {
     prepend(properties.entry(property_name(ENDED)).or_default(), word);
 }
 
-pub(crate) fn prepend(record: &mut String, word: &str) {
-    if !record.contains(word) {
-        let longer = format!("{word} {record}");
-        *record = longer.trim_end().chars().take(ENDED_MAX_BYTES).collect();
+/// Does in memory what `Zfs::prepend_to_lists` does in the pool.
+pub(crate) fn prepend(record: &mut String, words: &str) {
+    if record.contains(words) {
+        return;
     }
+    let mut kept = String::new();
+    for word in words.split_whitespace().chain(record.split_whitespace()) {
+        let is_pinned = word.ends_with(PIN) && kept.len() + word.len() <= 2 * ENDED_MAX_BYTES;
+        if kept.len() < ENDED_MAX_BYTES || is_pinned {
+            kept.extend([word, " "]);
+        }
+    }
+    kept.pop();
+    *record = kept;
 }
 
 #[cfg(test)]
