@@ -278,7 +278,7 @@ pub(crate) fn site(node: &str, network_domain: Option<&str>) -> Site {
         node: node.to_owned(),
         network_domain: network_domain.map(str::to_owned),
         has_node_secrets: true,
-        learns_addresses: true,
+        hears_drivers: true,
         ..Site::default()
     }
 }

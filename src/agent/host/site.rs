@@ -24,8 +24,8 @@ pub struct Site {
     pub has_multipath: bool,
     /// Whether this host has secrets for nodes that must authenticate.
     pub has_node_secrets: bool,
-    /// Whether nodes can report their addresses to this host.
-    pub learns_addresses: bool,
+    /// Whether the drivers of nodes can connect to this host, and so report their addresses.
+    pub hears_drivers: bool,
     /// Whether a deleted snapshot leaves a bookmark, so that it can still be the base of a delta.
     pub keeps_bookmarks: bool,
     /// To how many percent of its size the volumes of a pool may add up.
@@ -61,7 +61,7 @@ impl Site {
                 .collect(),
             has_multipath: config.has_multipath,
             overcommit_limit: config.overcommit_limit,
-            learns_addresses: config.access.mode.is_some(),
+            hears_drivers: config.access.mode.is_some(),
             has_node_secrets: config.node_secrets.is_some() || config.access.mode.is_some(),
             keeps_bookmarks: false,
             loop_port: host.loop_port(),

@@ -51,7 +51,7 @@ pub(crate) trait Reconciled: Object {
         None
     }
     /// Called after a status change was stored, so that the host can record what it needs of that change.
-    fn note_stored(&self, _before: &Self, _host: &impl Host) {}
+    fn note_stored<S: Store, H: Host>(&self, _before: &Self, _reconciler: &Reconciler<S, H>) {}
     /// Called before an act, which is not carried out if this fails.
     fn before_act<S: Store, H: Host>(
         &self,

@@ -207,7 +207,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
                 wanted.status_mut().clone_from(status);
                 let write = T::objects(&*reconciler.store).update_status(wanted);
                 let written = reconciler.runtime.block_on(write)?;
-                written.note_stored(object, &reconciler.host);
+                written.note_stored(object, reconciler);
                 reconciler.send_events(&**object, &written);
                 replace(object, written, versions);
                 Ok::<_, ReconcileError>(())

@@ -9,8 +9,9 @@ use super::write_caches::{
 };
 use super::*;
 use crate::agent::host::continuity::{FenceRecord, LogDevices};
-use crate::agent::host::properties::ENDED_MAX_ENTRIES;
-use crate::agent::host::properties::{WRITE_CACHE, WRITTEN_BY_HAND, property_name};
+use crate::agent::host::properties::{
+    ENDED_MAX_ENTRIES, WRITE_CACHE, WRITTEN_BY_HAND, property_name,
+};
 use crate::agent::reconcile::progress::JUMP;
 use crate::agent::volumes::plan::ended;
 use crate::model::storage_node::PoolProgress;
@@ -201,16 +202,32 @@ fn rule_04_the_fence_of_an_unreachable_node_is_recorded_before_the_next_admissio
 
 #[test]
 fn rule_04_the_fence_of_an_unreachable_node_outlasts_any_number_of_detaches() {
-    let mut agent = published("", AttachMode::Pooled);
-    let (backup, old) = (current(&agent).status, admission(&agent));
-    agent.host.continuity.lock().unwrap().unheard = vec!["node0"];
-    for _ in 0..2 * ENDED_MAX_ENTRIES {
-        give_to(&agent, &["node1"]);
-        give_to(&agent, &[]);
+    for (hears_drivers, is_replaced_first) in [(true, false), (true, true), (false, false)] {
+        let mut agent = published("", AttachMode::Pooled);
+        let (backup, old) = (current(&agent).status, admission(&agent));
+        agent.host.continuity.lock().unwrap().unheard = vec!["node0"];
+        if is_replaced_first {
+            agent.reconciler.note_rolled_back(&current(&agent));
+            agent.reconcile::<Volume>("v");
+            assert_ne!(admission(&agent).nsid, old.nsid);
+        }
+        if !hears_drivers {
+            Arc::get_mut(&mut agent.reconciler)
+                .unwrap()
+                .site
+                .hears_drivers = false;
+            agent.host.continuity.lock().unwrap().unheard.push("node1");
+            let carry = |v: &mut Volume| unheard_fences::carry(&mut v.status, &[], 1, "");
+            agent.store.volumes.change("v", carry);
+        }
+        for _ in 0..2 * ENDED_MAX_ENTRIES {
+            give_to(&agent, &["node1"]);
+            give_to(&agent, &[]);
+        }
+        agent.store.volumes.change("v", |v| v.status = backup);
+        start_again(&mut agent);
+        assert!(!exported(&agent.host).contains(&old.nsid));
     }
-    agent.store.volumes.change("v", |v| v.status = backup);
-    start_again(&mut agent);
-    assert!(!exported(&agent.host).contains(&old.nsid));
 }
 
 #[test]

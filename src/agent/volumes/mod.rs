@@ -80,10 +80,8 @@ impl Reconciled for Volume {
         event::kept_data::of_volume(self)
     }
 
-    fn note_stored(&self, before: &Self, host: &impl Host) {
-        for entry in ended::by_status(before, self) {
-            host.record_ended(&self.dataset(), unheard_fences::pin_if_carried(self, entry));
-        }
+    fn note_stored<S: Store, H: Host>(&self, before: &Self, reconciler: &Reconciler<S, H>) {
+        reconciler.record_ended_by_status(before, self);
     }
 
     fn before_act<S: Store, H: Host>(

@@ -33,15 +33,21 @@ fn carried(volume: &Volume) -> impl Iterator<Item = String> {
         .map(str::to_owned)
 }
 
-/// What to record for an admission that this volume's status has just ended.
-pub(super) fn pin_if_carried(volume: &Volume, entry: String) -> String {
-    match carried(volume).any(|carried| carried == entry) {
-        true => pinned(&entry),
-        false => entry,
-    }
-}
-
 impl<S: Store, H: Host> Reconciler<S, H> {
+    /// Records the admissions that a new status has ended. A node may never learn that its admission was replaced, so that is pinned too.
+    pub(super) fn record_ended_by_status(&self, before: &Volume, after: &Volume) {
+        // Where no driver can connect, every node seems unreachable. Only the controller then knows which one has not let go.
+        let pins_carried = self.site.hears_drivers || before.condition(CONDITION).is_some();
+        for entry in ended::by_status(before, after) {
+            let is_replaced =
+                |a: &Admission| after.is_published(a.host()) && ended::entry(a) == entry;
+            let is_unheard = pins_carried && carried(after).any(|carried| carried == entry);
+            let pins = is_unheard || before.admissions().iter().any(is_replaced);
+            let entry = if pins { pinned(&entry) } else { entry };
+            self.host.record_ended(&after.dataset(), entry);
+        }
+    }
+
     /// Has the carried entries written, if nodes use the volume or are about to. An earlier agent may have died before it could.
     pub(super) fn record_unheard_fences(&self, volume: &Volume) {
         if volume.status.mapped_initiators.is_empty() || volume.condition(CONDITION).is_none() {
@@ -54,7 +60,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             .then(|| self.host.dataset(&dataset).ok()?)
             .flatten();
         let record = found.as_ref().and_then(|found| found.property(ENDED));
-        for entry in carried(volume).map(|entry| pinned(&entry)) {
+        for entry in carried(volume) {
+            let entry = if self.site.hears_drivers {
+                pinned(&entry)
+            } else {
+                entry
+            };
             if !record.is_some_and(|record| record.contains(&entry)) {
                 self.host.record_ended(&dataset, entry);
             }

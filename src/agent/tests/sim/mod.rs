@@ -211,7 +211,7 @@ pub(crate) fn site() -> Site {
         has_multipath: false,
         overcommit_limit: None,
         has_node_secrets: true,
-        learns_addresses: true,
+        hears_drivers: true,
         keeps_bookmarks: false,
         loop_port: LOOP_PORT,
         network_domain: None,

@@ -202,7 +202,7 @@ pub(crate) fn check_node_secrets(volume: &Volume, site: &Site) -> Result<(), Fai
 
 /// Refuses a filesystem volume without networks on a host that would serve it to nobody.
 pub(crate) fn check_networks(volume: &Volume, site: &Site) -> Result<(), Failure> {
-    if volume.spec.nfs_export_cidrs == OF_NODES && !site.learns_addresses {
+    if volume.spec.nfs_export_cidrs == OF_NODES && !site.hears_drivers {
         return Err(bad_property(format!(
             "the volume has no nfsExportCIDRs, and {} does not know the addresses of nodes: start its agent with --access",
             site.node
