@@ -11,6 +11,10 @@ pub fn mounted_part(sys: &Path, dev: &Path, disk: &str) -> Result<Option<PathBuf
     let loops = loops(sys)?;
     // Nothing is mounted from a device that has just gone, or that refuses to open, as a secondary of DRBD does.
     let is_claimed = |name: &str| is_held(&dev.join(name)).unwrap_or(false);
+    // bcache claims each of its members at once, but becomes a holder only when all are there.
+    let awaits_bcache = |name: &str| {
+        !name.starts_with("bcache") && sys.join("class/block").join(name).join("bcache").exists()
+    };
     let mut pending = vec![disk.to_owned()];
     while let Some(name) = pending.pop() {
         let (partitions, stacked): (Vec<_>, Vec<_>) = holders(sys, &name)?
@@ -19,7 +23,9 @@ pub fn mounted_part(sys: &Path, dev: &Path, disk: &str) -> Result<Option<PathBuf
         // A claim on a disk also makes its partitions seem held, and the other way round.
         let above = match stacked.is_empty() {
             false => stacked,
-            true if partitions.is_empty() && is_claimed(&name) => return Ok(Some(dev.join(name))),
+            true if partitions.is_empty() && !awaits_bcache(&name) && is_claimed(&name) => {
+                return Ok(Some(dev.join(name)));
+            }
             true => partitions,
         };
         pending.extend(above.into_iter().map(|holder| holder.name));

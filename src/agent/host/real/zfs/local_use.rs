@@ -58,11 +58,12 @@ pub(crate) fn destroy(
 /// Fails while `zvolt attach` has this raw zvol, or while something in it is mounted on this host.
 pub(crate) fn check_not_used_by_hand(zvols: &Zvols, dataset: &str) -> Result<(), Failure> {
     check_not_attached_by_hand(dataset)?;
-    let Some(device) = zvols.find(dataset)?.map(|zvol| zvol.device) else {
+    // The zvol stays open meanwhile, because each first open makes ZFS load it.
+    let Some(zvol) = zvols.find_unless_suspended(dataset)? else {
         return Ok(());
     };
     let sys = Path::new("/sys");
-    let disk = block::kernel_name(sys, block::dev_id(&device)?)?;
+    let disk = block::kernel_name(sys, block::dev_id(&zvol.device)?)?;
     match block::mounted_part(sys, Path::new("/dev"), &disk)? {
         None => Ok(()),
         Some(part) => Err(Failure::transient(
