@@ -135,6 +135,8 @@ pub struct ZvolNamespace {
     pub is_paused: bool,
     /// How nodes mount the namespace; `None` for a raw volume, and in a move.
     pub mounts: Option<Access>,
+    /// Whether a pod of the storage host is admitted, and so may be about to mount the zvol.
+    pub is_admitted_here: bool,
 }
 
 impl ops::Step for NvmeAct {

@@ -306,6 +306,9 @@ fn rule_05_other_nodes_read_beside_a_reader_on_the_storage_host() {
         // A stage that fails leaves the flag behind.
         let set_flag = format!("blockdev --setro /dev/zvol/tank/csi/block/{id}");
         fleet.vm("storage0").ok(&set_flag).unwrap();
+        readers.attach_and_mount("node0", true);
+        readers.unmount_and_detach("node0");
+        fleet.vm("storage0").ok(&set_flag).unwrap();
         volume.attach_and_mount("node0");
         fleet.vm("node0").ok(&(write + " && sync")).unwrap();
         volume.unmount_and_detach("node0");

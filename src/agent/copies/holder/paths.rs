@@ -205,6 +205,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
                     nguid: found.nguid,
                     is_paused: state == PathState::Paused,
                     mounts: None,
+                    is_admitted_here: false,
                 }))?;
             }
         }

@@ -311,6 +311,10 @@ impl<'a> NvmeExport<'a> {
                 nguid,
                 is_paused: false,
                 mounts: self.volume.filesystem_on_zvol().map(|_| access),
+                is_admitted_here: self
+                    .volume
+                    .local_consumer()
+                    .is_some_and(|local| self.volume.is_published(&local)),
             }));
         }
         if needs_protection && (is_missing || !self.is_write_protected(subsystem)) {

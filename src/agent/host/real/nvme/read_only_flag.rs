@@ -24,15 +24,12 @@ pub(super) fn export(
     if !block::is_read_only(&file, device)? {
         return Err(failure);
     }
-    let is_safe = match backing.mounts {
-        // The read-only mount protects the zvol. While XFS is being mounted, only the flag keeps it from writing to its log.
-        Some(Access::ReadOnly) => {
-            mount::is_mounted_from(sys, &block::kernel_name(sys, block::dev_id(device)?)?)?
-        }
-        // A reader whose mount has failed leaves the flag behind.
-        Some(Access::ReadWrite) => !block::is_held(device)?,
-        None => false,
-    };
+    // A reader whose mount has failed leaves the flag behind.
+    let is_left = backing.mounts.is_some() && !backing.is_admitted_here && !block::is_held(device)?;
+    // A read-only mount protects the zvol. While XFS is being mounted, only the flag keeps it from writing to its log.
+    let is_mounted = backing.mounts == Some(Access::ReadOnly)
+        && mount::is_mounted_from(sys, &block::kernel_name(sys, block::dev_id(device)?)?)?;
+    let is_safe = is_left || is_mounted;
     if !is_safe || block::set_access(&file, device, Access::ReadWrite)? == Access::ReadOnly {
         let dataset = &backing.dataset;
         let message = format!(
@@ -42,7 +39,7 @@ pub(super) fn export(
         return Err(Failure::transient(reason::KERNEL, message));
     }
     let enabled = enable();
-    if backing.mounts == Some(Access::ReadOnly) {
+    if is_mounted {
         block::set_access(&file, device, Access::ReadOnly)?;
     }
     enabled
