@@ -2,6 +2,7 @@
 
 use zvolt_kernel::module;
 use zvolt_kernel::preflight::Finding;
+use zvolt_kernel::zfs::release_numbers;
 
 use super::machine::Machine;
 use crate::agent::{has_nfs_shares, is_nfs_server_taken};
@@ -38,18 +39,19 @@ pub(super) fn on_storage_host(machine: &Machine) -> Vec<Finding> {
     if let Some(version) = machine.zfs_version()
         && has_nfs_shares()
     {
-        findings.extend(coarse_changes(&version.module));
+        findings.extend(coarse_changes(&version.module, &machine.release));
     }
     findings
 }
 
-/// Warns if ZFS has no change counter for files (`STATX_CHANGE_COOKIE`). An NFS client caches a file until the file's change attribute
-/// changes. Without a counter, the server uses the ctime, which advances only with each tick of the kernel's clock.
-fn coarse_changes(version: &str) -> Option<Finding> {
-    (zvolt_kernel::zfs::release_numbers(version)? < [2, 4, 1]).then(|| {
+/// Warns if ZFS has no change counter for files (`STATX_CHANGE_COOKIE`), or Linux does not ask for it. An NFS client caches a file until
+/// its change attribute changes. Without a counter, the server uses the ctime, which advances only with each tick of the kernel's clock.
+fn coarse_changes(version: &str, linux: &str) -> Option<Finding> {
+    let is_older = |release, first| release_numbers(release).is_some_and(|found| found < first);
+    (is_older(version, [2, 4, 1]) || is_older(linux, [6, 3, 0])).then(|| {
         Finding::warning(
             "nfs.change-attribute",
-            format!("ZFS {version} does not tell NFS clients of every change of a file"),
+            format!("ZFS {version} on Linux {linux} may not tell NFS clients of every change of a file"),
             "a node can go on reading the old content of a file that another node has changed twice within some milliseconds",
             "# only where several nodes use the same files:\n\
              upgrade ZFS to 2.4.1 or later, on Linux 6.3 or later",
@@ -83,10 +85,16 @@ mod tests {
     #[test]
     fn zfs_without_a_change_counter_is_reported() {
         for old in ["2.1.11-1+deb12u1", "2.2.11-1", "2.3.9-1", "2.4.0-rc5"] {
-            assert_eq!(coarse_changes(old).unwrap().check, "nfs.change-attribute");
+            assert_eq!(
+                coarse_changes(old, "6.12.48+deb13-amd64").unwrap().check,
+                "nfs.change-attribute"
+            );
         }
         for other in ["2.4.1-1", "2.4.10", "3.0.0-1", "unknown"] {
-            assert_eq!(coarse_changes(other), None, "{other}");
+            assert_eq!(coarse_changes(other, "6.3.0"), None, "{other}");
+        }
+        for old in ["6.1.0-40-amd64", "5.14.0-570.el9.x86_64"] {
+            assert!(coarse_changes("2.4.1-1", old).is_some(), "{old}");
         }
     }
 }
