@@ -10,7 +10,7 @@ use super::write_caches::{
 use super::*;
 use crate::agent::host::continuity::{FenceRecord, LogDevices};
 use crate::agent::host::properties::{
-    ENDED_MAX_ENTRIES, WRITE_CACHE, WRITTEN_BY_HAND, property_name,
+    ENDED, ENDED_MAX_ENTRIES, WRITE_CACHE, WRITTEN_BY_HAND, property_name,
 };
 use crate::agent::reconcile::progress::JUMP;
 use crate::agent::volumes::plan::ended;
@@ -210,6 +210,11 @@ fn rule_04_the_fence_of_an_unreachable_node_outlasts_any_number_of_detaches() {
             agent.reconciler.note_rolled_back(&current(&agent));
             agent.reconcile::<Volume>("v");
             assert_ne!(admission(&agent).nsid, old.nsid);
+            // The agent dies before the pool has written the record.
+            for zvol in agent.host.world.lock().unwrap().zvols.values_mut() {
+                zvol.properties.remove(&property_name(ENDED));
+            }
+            start_again(&mut agent);
         }
         if !hears_drivers {
             Arc::get_mut(&mut agent.reconciler)

@@ -72,12 +72,16 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
     }
 
-    /// Adds the admissions that `next` ends to its condition, if one of their nodes is unreachable or has not released the volume.
+    /// Adds the admissions that `next` ends or replaces to its condition, if one of their nodes is unreachable or has not released the volume.
     fn carry_unheard_fences(&self, volume: &Volume, next: &mut VolumeStatus) {
         let mut ending = volume.admissions();
         ending.retain(|admission| {
             let host = admission.host();
-            next.published_initiators.iter().all(|other| other != host)
+            let replaces = |new: &Admission| {
+                new.host() == host && ended::entry(new) != ended::entry(admission)
+            };
+            (next.published_initiators.iter().all(|other| other != host)
+                || next.admissions.iter().any(replaces))
                 && host != volume.local_host()
                 && !matches!(admission, Admission::Namespace(a) if is_for_readers(a))
         });
