@@ -41,8 +41,8 @@ pub const ENDED_DIGITS: usize = 12;
 pub const WRITE_CACHE: &str = "write-cache";
 /// The value of `WRITE_CACHE` for a zvol whose cache was written to disk after its nodes were cut off.
 pub const FLUSHED: &str = "flushed";
-/// The value of `WRITE_CACHE` for a zvol that `zvolt attach` has opened for writing. Older agents take it for another boot's ID, so they
-/// end the mounts of writers too.
+/// The value of `WRITE_CACHE` for a zvol that `zvolt attach` has opened for writing, or that was found mounted. Older agents take it for
+/// another boot's ID, so they end the mounts of writers too.
 pub const WRITTEN_BY_HAND: &str = "by-hand";
 /// The user property that says when the loss of a write cache was last detected. It is for commands that do not read the store.
 pub const CACHE_LOST_AT: &str = "write-cache-lost";

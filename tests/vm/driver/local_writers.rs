@@ -30,6 +30,10 @@ fn assert_withheld(storage: &Vm) {
 
 /// Reboots the storage host under node0's mount, and writes the file `rescued` there before an agent runs.
 fn write_by_hand_after_a_boot() -> Fleet {
+    write_after_a_boot(&format!("{DRIVER} attach {ID}"))
+}
+
+fn write_after_a_boot(mount: &str) -> Fleet {
     let fleet = Fleet::fresh();
     let storage = fleet.vm("storage0");
     fleet.create(&Wanted::named(ID)).attach_and_mount("node0");
@@ -40,7 +44,7 @@ fn write_by_hand_after_a_boot() -> Fleet {
     storage.reboot_hard().unwrap();
     storage.wait_ready(BOOT).unwrap();
     let write = format!(
-        "systemctl start zvolt-lab-pool && udevadm settle && {DRIVER} attach {ID} && echo new > /run/zvolt/mounts/{ID}/rescued"
+        "systemctl start zvolt-lab-pool && udevadm settle && {mount} && echo new > /run/zvolt/mounts/{ID}/rescued"
     );
     storage.ok(&write).unwrap();
     fleet
@@ -68,6 +72,21 @@ fn rule_04_an_attach_by_hand_after_a_boot_keeps_the_node_away_and_ends_its_mount
     fleet.start_storage();
     assert_withheld(storage);
     storage.ok(&format!("{DRIVER} detach {ID}")).unwrap();
+    assert_mount_ends(&fleet);
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_04_a_plain_mount_after_a_boot_keeps_the_node_away_and_ends_its_mount() {
+    let path = format!("/run/zvolt/mounts/{ID}");
+    let mount = format!("mkdir -p {path} && mount /dev/zvol/tank/csi/block/{ID} {path}");
+    let mut fleet = write_after_a_boot(&mount);
+    let storage = fleet.vm("storage0");
+    fleet.start_storage();
+    assert_withheld(storage);
+    storage
+        .ok(&format!("umount {path} && rmdir {path}"))
+        .unwrap();
     assert_mount_ends(&fleet);
     fleet.assert_clean();
 }

@@ -13,6 +13,7 @@ use std::time::Instant;
 use zvolt_kernel::nvmet::{ObservedNamespace, ObservedSubsystem};
 
 use super::KernelHost;
+use super::zfs::local_use;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::{NvmeAct, NvmeTarget};
 use crate::agent::host::port_group::PortGroup;
@@ -73,6 +74,15 @@ impl NvmeTarget for KernelHost {
     }
 
     fn act_on_target(&self, act: &NvmeAct, deadline: Instant) -> Result<(), Failure> {
+        if let NvmeAct::Namespace(backing) = act
+            && backing.has_writer
+            && !backing.is_admitted_here
+        {
+            // The zvol stays open until it is exported, because each first open is slow.
+            let opened = self.zvols.appear(&backing.dataset, deadline)?;
+            local_use::check_not_mounted_meanwhile(self, &backing.dataset, &opened.device)?;
+            return self.nvme.act(act, deadline);
+        }
         self.nvme.act(act, deadline)
     }
 }

@@ -1,13 +1,14 @@
 //! Deals with local users of a zvol: a consumer with local attach (rule 4), or udev, which only reads the device.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::block::{self, CloseWatch, Stack};
-use zvolt_kernel::{process, users, zfs};
+use zvolt_kernel::{SysError, mount, process, users, zfs};
 
 use super::check_guid;
 use crate::agent::host::failure::{Failure, USED_HERE};
+use crate::agent::host::properties::{WRITE_CACHE, WRITTEN_BY_HAND, property_name};
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::zfs_errors::{succeed_if_gone, zfs_failure};
 use crate::agent::host::zfs::Datasets as _;
@@ -17,6 +18,7 @@ use crate::zvols::{Zvols, by_hand};
 
 /// In a container, `/proc` shows all processes of the host only if the container is in the host's PID namespace.
 const PROC: &str = "/proc";
+const SYS: &str = "/sys";
 /// How long a destroy waits for readers of the device to close it.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 /// How long we wait for a close notification before retrying the destroy anyway.
@@ -62,18 +64,45 @@ pub(crate) fn check_not_used_by_hand(zvols: &Zvols, dataset: &str) -> Result<(),
     let Some(zvol) = zvols.find_unless_suspended(dataset)? else {
         return Ok(());
     };
-    let sys = Path::new("/sys");
-    let disk = block::kernel_name(sys, block::dev_id(&zvol.device)?)?;
-    match block::mounted_part(sys, Path::new("/dev"), &disk)? {
+    match mounted_part(&zvol.device)? {
         None => Ok(()),
-        Some(part) => Err(Failure::transient(
-            reason::BUSY,
-            format!(
-                "{dataset} {USED_HERE}: {}: end that use",
-                describe_hold(&part)
-            ),
-        )),
+        Some(part) => Err(mounted_here(dataset, &part)),
     }
+}
+
+/// Fails if somebody has mounted a filesystem of this zvol while it was not exported, and then has the mounts of its nodes ended. Even
+/// `mount -o ro` replays the journal. Other claims do not count, because udev's helpers make them for moments after each boot (rule 17).
+pub(crate) fn check_not_mounted_meanwhile(
+    host: &KernelHost,
+    dataset: &str,
+    device: &Path,
+) -> Result<(), Failure> {
+    let Some(part) = mounted_part(device)? else {
+        return Ok(());
+    };
+    let name = part.file_name().unwrap_or_default().to_string_lossy();
+    if !mount::is_mounted_from(Path::new(SYS), &name)?
+        || block::is_read_only(&block::open(&part)?, &part)?
+    {
+        return Ok(());
+    }
+    host.zfs
+        .set_property(dataset, &property_name(WRITE_CACHE), WRITTEN_BY_HAND)
+        .map_err(zfs_failure)?;
+    Err(mounted_here(dataset, &part))
+}
+
+fn mounted_part(device: &Path) -> Result<Option<PathBuf>, SysError> {
+    let disk = block::kernel_name(Path::new(SYS), block::dev_id(device)?)?;
+    block::mounted_part(Path::new(SYS), Path::new("/dev"), &disk)
+}
+
+fn mounted_here(dataset: &str, part: &Path) -> Failure {
+    let message = format!(
+        "{dataset} {USED_HERE}: {}: end that use",
+        describe_hold(part)
+    );
+    Failure::transient(reason::BUSY, message)
 }
 
 fn describe_hold(device: &Path) -> String {
@@ -125,7 +154,7 @@ pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Re
             ),
         ));
     }
-    let sys = Path::new("/sys");
+    let sys = Path::new(SYS);
     let disk = block::kernel_name(sys, block::dev_id(&device)?)?;
     let stack = Stack::on(sys, Path::new("/dev"), &disk)?;
     if let Some(looped) = stack.held_loop()? {
