@@ -137,8 +137,8 @@ pub struct ZvolNamespace {
     pub mounts: Option<Access>,
     /// Whether a pod of the storage host is admitted, and so may be about to mount the zvol.
     pub is_admitted_here: bool,
-    /// Whether a node may have the namespace mounted for writing already, as after a boot of this host.
-    pub has_writer: bool,
+    /// Whether a node may have the namespace mounted already, as after a boot of this host.
+    pub is_resumed: bool,
 }
 
 impl ops::Step for NvmeAct {

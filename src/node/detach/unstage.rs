@@ -247,9 +247,13 @@ impl Observer<'_> {
     }
 }
 
-/// Clears the kernel's read-only flag on a zvol. A zvol with the ZFS property `readonly` stays read-only.
+/// Clears the kernel's read-only flag on a zvol. A zvol with the ZFS property `readonly` stays read-only. So does one whose
+/// filesystem is still mounted elsewhere, until its next stage or export.
 fn allow_writes(node: &Node, zvol: DevId) -> Result<(), Error> {
     let roots = &node.config.roots;
+    if mount::is_mounted_from(&roots.sys, &block::kernel_name(&roots.sys, zvol)?)? {
+        return Ok(());
+    }
     let device_node = block::node(&roots.sys, &roots.dev, zvol)?;
     block::set_access(&device_node.open()?, &device_node.path, Access::ReadWrite)?;
     Ok(())

@@ -91,6 +91,26 @@ fn rule_04_a_plain_mount_after_a_boot_keeps_the_node_away_and_ends_its_mount() {
     fleet.assert_clean();
 }
 
+#[test]
+fn rule_05_a_reader_by_hand_keeps_its_protection_while_a_copy_of_its_mount_is_left() {
+    let fleet = Fleet::fresh();
+    let (volume, storage) = (fleet.create(&Wanted::named(ID)), fleet.vm("storage0"));
+    let script = format!(
+        "{DRIVER} attach {ID} --read-only && mkdir -p /run/copy && mount --bind /run/zvolt/mounts/{ID} /run/copy && {DRIVER} detach {ID}"
+    );
+    storage.ok(&script).unwrap();
+    let flag = format!("blockdev --getro /dev/zvol/tank/csi/block/{ID}; umount /run/copy");
+    assert_eq!(storage.ok(&flag).unwrap(), "1\n");
+    for node in ["storage0", "node0"] {
+        volume.attach_and_mount(node);
+        let write = format!("echo new > {}/file && sync", volume.target());
+        fleet.vm(node).ok(&write).unwrap();
+        volume.unmount_and_detach(node);
+    }
+    volume.delete();
+    fleet.assert_clean();
+}
+
 /// The commands look at the exports first, and then wait: for the pool, or as here for their context.
 #[test]
 fn rule_04_a_command_by_hand_gives_way_to_a_node_that_was_admitted_meanwhile() {

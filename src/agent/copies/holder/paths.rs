@@ -206,7 +206,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
                     is_paused: state == PathState::Paused,
                     mounts: None,
                     is_admitted_here: false,
-                    has_writer: false,
+                    is_resumed: false,
                 }))?;
             }
         }

@@ -311,7 +311,7 @@ impl<'a> NvmeExport<'a> {
                 nguid,
                 is_paused: false,
                 mounts: self.volume.filesystem_on_zvol().map(|_| access),
-                has_writer: !needs_protection && !self.observed.pending.contains(first),
+                is_resumed: !self.observed.pending.contains(first),
                 is_admitted_here: self
                     .volume
                     .local_consumer()

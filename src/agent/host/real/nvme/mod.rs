@@ -75,7 +75,7 @@ impl NvmeTarget for KernelHost {
 
     fn act_on_target(&self, act: &NvmeAct, deadline: Instant) -> Result<(), Failure> {
         if let NvmeAct::Namespace(backing) = act
-            && backing.has_writer
+            && backing.is_resumed
             && !backing.is_admitted_here
         {
             // The zvol stays open until it is exported, because each first open is slow.

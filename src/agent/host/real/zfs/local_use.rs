@@ -1,9 +1,9 @@
 //! Deals with local users of a zvol: a consumer with local attach (rule 4), or udev, which only reads the device.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::block::{self, CloseWatch, Stack};
+use zvolt_kernel::block::{self, CloseWatch, Part, Stack};
 use zvolt_kernel::{SysError, mount, process, users, zfs};
 
 use super::check_guid;
@@ -19,6 +19,7 @@ use crate::zvols::{Zvols, by_hand};
 /// In a container, `/proc` shows all processes of the host only if the container is in the host's PID namespace.
 const PROC: &str = "/proc";
 const SYS: &str = "/sys";
+const DEV: &str = "/dev";
 /// How long a destroy waits for readers of the device to close it.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 /// How long we wait for a close notification before retrying the destroy anyway.
@@ -64,37 +65,42 @@ pub(crate) fn check_not_used_by_hand(zvols: &Zvols, dataset: &str) -> Result<(),
     let Some(zvol) = zvols.find_unless_suspended(dataset)? else {
         return Ok(());
     };
-    match mounted_part(&zvol.device)? {
+    let tops = parts_of(&zvol.device)?
+        .into_iter()
+        .filter(|part| part.is_top);
+    // Nothing is mounted from a device that has just gone, or that refuses to open, as a secondary of DRBD does.
+    let mut nodes = tops.map(|part| Path::new(DEV).join(part.name));
+    match nodes.find(|node| block::is_held(node).unwrap_or(false)) {
         None => Ok(()),
-        Some(part) => Err(mounted_here(dataset, &part)),
+        Some(node) => Err(mounted_here(dataset, &node)),
     }
 }
 
-/// Fails if somebody has mounted a filesystem of this zvol while it was not exported, and then has the mounts of its nodes ended. Even
+/// Fails if somebody has mounted an ext4 or XFS of this zvol while it was not exported, and then has the mounts of its nodes ended. Even
 /// `mount -o ro` replays the journal. Other claims do not count, because udev's helpers make them for moments after each boot (rule 17).
 pub(crate) fn check_not_mounted_meanwhile(
     host: &KernelHost,
     dataset: &str,
     device: &Path,
 ) -> Result<(), Failure> {
-    let Some(part) = mounted_part(device)? else {
-        return Ok(());
-    };
-    let name = part.file_name().unwrap_or_default().to_string_lossy();
-    if !mount::is_mounted_from(Path::new(SYS), &name)?
-        || block::is_read_only(&block::open(&part)?, &part)?
-    {
-        return Ok(());
+    for part in parts_of(device)? {
+        let node = Path::new(DEV).join(&part.name);
+        if mount::is_mounted_from(Path::new(SYS), &part.name)?
+            && !block::is_read_only(&block::open(&node)?, &node)?
+        {
+            let noted =
+                host.zfs
+                    .set_property(dataset, &property_name(WRITE_CACHE), WRITTEN_BY_HAND);
+            noted.map_err(zfs_failure)?;
+            return Err(mounted_here(dataset, &node));
+        }
     }
-    host.zfs
-        .set_property(dataset, &property_name(WRITE_CACHE), WRITTEN_BY_HAND)
-        .map_err(zfs_failure)?;
-    Err(mounted_here(dataset, &part))
+    Ok(())
 }
 
-fn mounted_part(device: &Path) -> Result<Option<PathBuf>, SysError> {
-    let disk = block::kernel_name(Path::new(SYS), block::dev_id(device)?)?;
-    block::mounted_part(Path::new(SYS), Path::new("/dev"), &disk)
+fn parts_of(device: &Path) -> Result<Vec<Part>, SysError> {
+    let sys = Path::new(SYS);
+    block::parts(sys, &block::kernel_name(sys, block::dev_id(device)?)?)
 }
 
 fn mounted_here(dataset: &str, part: &Path) -> Failure {
@@ -156,7 +162,7 @@ pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Re
     }
     let sys = Path::new(SYS);
     let disk = block::kernel_name(sys, block::dev_id(&device)?)?;
-    let stack = Stack::on(sys, Path::new("/dev"), &disk)?;
+    let stack = Stack::on(sys, Path::new(DEV), &disk)?;
     if let Some(looped) = stack.held_loop()? {
         return Err(busy(format!(
             "its loop device {} is mounted or held: see zvolt holders {path}",
