@@ -13,6 +13,7 @@ mod table;
 use std::path::{Path, PathBuf};
 
 use zvolt_kernel::block::{self, Access, DevId};
+use zvolt_kernel::error::Errno;
 use zvolt_kernel::mount::{self, Shown};
 use zvolt_kernel::{SysError, dm};
 
@@ -99,12 +100,17 @@ pub(crate) fn disk_of(sys: &Path, block: &str) -> Result<Option<String>, SysErro
     })
 }
 
-/// Like [`block::is_held`] for an NVMe disk, but its layer counts only if that has an exclusive user itself.
+/// Like [`block::is_held`] for an NVMe disk, but its layer counts only if that has an exclusive user itself. A disk that the kernel is
+/// removing, as after a fence, counts as gone.
 pub(crate) fn is_held(sys: &Path, dev: &Path, disk: &str) -> Result<bool, SysError> {
-    if !block::is_held(&dev.join(disk))? {
-        return Ok(false);
+    match block::is_held(&dev.join(disk)) {
+        Ok(true) => above(sys, disk)?.map_or(Ok(true), |upper| block::is_held(&dev.join(upper))),
+        Err(error) if matches!(error.errno, Errno::ENXIO | Errno::ENODEV) => Ok(false),
+        Err(error) if error.errno == Errno::ENOENT && block::number(sys, disk)?.is_none() => {
+            Ok(false)
+        }
+        outcome => outcome,
     }
-    above(sys, disk)?.map_or(Ok(true), |upper| block::is_held(&dev.join(upper)))
 }
 
 /// Whether the node of a block device is bind-mounted anywhere. This reads the whole mount table.
@@ -143,6 +149,17 @@ pub(crate) fn zeroes_fully(roots: &Roots, block: &str) -> Result<bool, SysError>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_that_is_being_removed_is_not_held() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        // Opening a socket fails with ENXIO too.
+        let _node = std::os::unix::net::UnixListener::bind(root.join("nvme0n1")).unwrap();
+        for disk in ["nvme0n1", "nvme0n2"] {
+            assert!(!is_held(root, root, disk).unwrap(), "{disk}");
+        }
+    }
     use crate::node::tests::fixtures::NVME;
 
     #[test]
