@@ -49,6 +49,7 @@ pub(super) fn all(lab: &Lab, effort: Effort) -> Result<Measured> {
         scrub(lab.vm(name))?;
     }
     let (storage, node) = (authenticated::storage(lab)?, Member::node(lab, NODE));
+    storage.forget_nodes_except(NODE)?;
     // With the log level that users have.
     for member in [&storage, &node] {
         member.start_with(&[("RUST_LOG", "info")])?;

@@ -18,6 +18,8 @@ pub const STORAGE: &str = "storage0";
 pub const STORE: &str = "/var/lib/zvolt";
 /// The folder with a node's ticket for the standalone host.
 pub const TICKETS: &str = "/etc/zvolt/tickets";
+/// Where the storage host's files for nodes are kept while it must not know them.
+const FORGOTTEN: &str = "/var/lib/zvolt-forgotten";
 /// The folder with a folder for each share.
 const SHARES: &str = "/run/zvolt/nfs";
 /// The driver's systemd unit.
@@ -334,6 +336,16 @@ impl<'a> Member<'a> {
         .map(drop)
     }
 
+    /// Makes this standalone host forget its other nodes until the next [`scrub`]. A change of keys would wait for each one that has used
+    /// it before, although its driver is stopped.
+    pub fn forget_nodes_except(&self, node: &str) -> Result<()> {
+        let others = format!("find {STORE}/access -name '*.member' ! -name {node}.member");
+        let script = format!(
+            "[ ! -d {STORE}/access ] || {{ mkdir -p {FORGOTTEN} && {others} -exec mv -t {FORGOTTEN} {{}} +; }}"
+        );
+        self.vm.ok(&script).map(drop)
+    }
+
     /// Waits until all nodes use the keys that this standalone host wants them to.
     pub fn wait_for_keys(&self) -> Result<()> {
         // The other gaps are those of the kernel, which stay.
@@ -545,6 +557,7 @@ pub fn scrub(vm: &Vm) -> Result<()> {
          {REMOVE_EXPORTS}; {STOP_NFS}; \
          zfs list -H -o name -t snapshot -r tank 2>/dev/null | grep -F @copy. | xargs -r -n1 zfs release zvolt-copy 2>/dev/null; \
          zfs list -H -o name -r tank 2>/dev/null | grep -E '^tank/(csi|.+/csi-[0-9a-f]+)/(block|fs|deleted|replicas)/' | xargs -r -n1 zfs destroy -R 2>/dev/null; \
+         mv {FORGOTTEN}/* {STORE}/access 2>/dev/null; \
          for f in {STORE}/*; do [ $f = {STORE}/access ] || set -- \"$@\" $f; done; \
          rm -rf \"$@\" {KUBELET}/pods {KUBELET}/plugins; mkdir -p {KUBELET}/plugins {KUBELET}/pods; true"
     ))?;
