@@ -335,6 +335,10 @@ fn add_namespace(fabric: &Fabric, disk: &LoopDevice, nsid: u32) -> nvme::Namespa
         .target
         .converge_namespace(fabric.nqn(), &second)
         .unwrap();
+    // Recent targets announce a namespace just before it is enabled, so the scan that follows can miss it. A stage scans again too.
+    for controller in fabric.controllers() {
+        nvme::rescan(sys(), &controller.name).unwrap();
+    }
     let appeared = fabric.await_namespace(second.uuid);
     assert_eq!(appeared.nsid, nsid);
     appeared
