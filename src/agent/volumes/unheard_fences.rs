@@ -72,7 +72,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
     }
 
-    /// Adds the admissions that `next` ends or replaces to its condition, if one of their nodes is unreachable or has not released the volume.
+    /// Adds the admissions that `next` ends or replaces to its condition, if one of their nodes is unreachable or has not let go.
     fn carry_unheard_fences(&self, volume: &Volume, next: &mut VolumeStatus) {
         let mut ending = volume.admissions();
         ending.retain(|admission| {

@@ -76,8 +76,8 @@ pub(super) fn check_not_mounted_here(volume: &Volume) -> Option<VolumeStep> {
     (is_first && is_mountable).then(|| check_unused_here(volume))
 }
 
-/// The same for a raw volume, also before a pod of the storage host gets it. Only `zvolt attach` and mounts count, because tools such as LVM
-/// open any zvol on which they recognise their data, without writing to it.
+/// The same for a raw volume, also before a pod of the storage host gets it. Only `zvolt attach` and mounts count, because tools such as
+/// LVM open any zvol on which they recognise their data, without writing to it.
 pub(super) fn check_not_used_by_hand(volume: &Volume) -> Option<VolumeStep> {
     let is_first = volume.status.published_initiators.is_empty();
     let is_raw =

@@ -149,6 +149,7 @@ pub(crate) fn zeroes_fully(roots: &Roots, block: &str) -> Result<bool, SysError>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::tests::fixtures::NVME;
 
     #[test]
     fn a_disk_that_is_being_removed_is_not_held() {
@@ -160,7 +161,6 @@ mod tests {
             assert!(!is_held(root, root, disk).unwrap(), "{disk}");
         }
     }
-    use crate::node::tests::fixtures::NVME;
 
     #[test]
     fn only_our_own_names_are_layers() {
