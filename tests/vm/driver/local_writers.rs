@@ -92,6 +92,36 @@ fn rule_04_a_plain_mount_after_a_boot_keeps_the_node_away_and_ends_its_mount() {
 }
 
 #[test]
+fn rule_04_a_loop_mount_after_a_boot_keeps_the_node_away_from_a_raw_volume() {
+    let mut fleet = Fleet::fresh();
+    let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
+    fleet
+        .create(&Wanted::named(ID).fs(RAW))
+        .attach_and_mount("node0");
+    let device = volume_of(&fleet, RAW).target();
+    node.ok(&format!("mkfs.ext4 -q {device} 32M")).unwrap();
+    storage.ok("sync").unwrap();
+    storage.reboot_hard().unwrap();
+    storage.wait_ready(BOOT).unwrap();
+    let mount = format!(
+        "systemctl start zvolt-lab-pool && udevadm settle && mount -m -o loop /dev/zvol/tank/csi/block/{ID} /run/image"
+    );
+    storage.ok(&mount).unwrap();
+    fleet.start_storage();
+    assert_withheld(storage);
+    storage.ok("umount /run/image").unwrap();
+    SOON.until_ok(storage, IS_EXPORTED);
+    let write = format!("dd if=/dev/zero of={device} bs=4k count=1 oflag=direct");
+    assert!(node.ok(&write).is_err(), "the old device goes on");
+    let volume = volume_of(&fleet, RAW);
+    volume.unpublish("node0").unwrap();
+    retry_while_busy(|| volume.unstage("node0"));
+    volume.detach("node0").unwrap();
+    volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
 fn rule_05_a_reader_by_hand_keeps_its_protection_while_a_copy_of_its_mount_is_left() {
     let fleet = Fleet::fresh();
     let (volume, storage) = (fleet.create(&Wanted::named(ID)), fleet.vm("storage0"));

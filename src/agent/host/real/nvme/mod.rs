@@ -78,10 +78,9 @@ impl NvmeTarget for KernelHost {
             && backing.is_resumed
             && !backing.is_admitted_here
         {
-            // The zvol stays open until it is exported, because each first open is slow.
             let opened = self.zvols.appear(&backing.dataset, deadline)?;
-            local_use::check_not_mounted_meanwhile(self, &backing.dataset, &opened.device)?;
-            return self.nvme.act(act, deadline);
+            local_use::check_not_mounted_meanwhile(self, &opened, backing.mounts.is_some())?;
+            return self.nvme.converge_namespace(backing, &opened);
         }
         self.nvme.act(act, deadline)
     }

@@ -20,7 +20,7 @@ use crate::model::login::Login;
 use crate::model::names;
 use crate::model::subsystem::Subsystem;
 use crate::ops::Locked as _;
-use crate::zvols::Zvols;
+use crate::zvols::{Opened, Zvols};
 
 /// The NVMe target of this host.
 #[derive(Debug)]
@@ -84,7 +84,9 @@ impl KernelTarget {
                 let _target = self.access.target_lock.locked();
                 self.target.set_controller_ids(nqn, ids)?;
             }
-            NvmeAct::Namespace(backing) => self.converge_namespace(backing, deadline)?,
+            NvmeAct::Namespace(backing) => {
+                self.converge_namespace(backing, &self.zvols.appear(&backing.dataset, deadline)?)?;
+            }
             NvmeAct::Revalidate {
                 nqn,
                 nsid,
@@ -170,14 +172,13 @@ impl KernelTarget {
         }
     }
 
-    fn converge_namespace(
+    /// The caller keeps the zvol open until the target has opened it too. The first open of a zvol can be slow, and the target would hold
+    /// its global lock during that time.
+    pub(super) fn converge_namespace(
         &self,
         backing: &ZvolNamespace,
-        deadline: Instant,
+        opened: &Opened,
     ) -> Result<(), Failure> {
-        // Open the zvol here, and keep it open until the target has opened it too. The first open of a zvol can be slow, and the target
-        // would hold its global lock during that time.
-        let opened = self.zvols.appear(&backing.dataset, deadline)?;
         let namespace = NamespaceSpec {
             nsid: backing.nsid,
             device: opened.device.clone(),

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::block::{self, CloseWatch, Part, Stack};
-use zvolt_kernel::{SysError, mount, process, users, zfs};
+use zvolt_kernel::block::{self, CloseWatch, Stack};
+use zvolt_kernel::{mount, process, users, zfs};
 
 use super::check_guid;
 use crate::agent::host::failure::{Failure, USED_HERE};
@@ -14,7 +14,7 @@ use crate::agent::host::real::zfs_errors::{succeed_if_gone, zfs_failure};
 use crate::agent::host::zfs::Datasets as _;
 use crate::model::names;
 use crate::model::volume::{VolumeMode, reason};
-use crate::zvols::{Zvols, by_hand};
+use crate::zvols::{Opened, Zvols, by_hand};
 
 /// In a container, `/proc` shows all processes of the host only if the container is in the host's PID namespace.
 const PROC: &str = "/proc";
@@ -65,9 +65,9 @@ pub(crate) fn check_not_used_by_hand(zvols: &Zvols, dataset: &str) -> Result<(),
     let Some(zvol) = zvols.find_unless_suspended(dataset)? else {
         return Ok(());
     };
-    let tops = parts_of(&zvol.device)?
-        .into_iter()
-        .filter(|part| part.is_top);
+    let sys = Path::new(SYS);
+    let parts = block::parts(sys, &block::kernel_name(sys, zvol.id)?)?;
+    let tops = parts.into_iter().filter(|part| part.is_top);
     // Nothing is mounted from a device that has just gone, or that refuses to open, as a secondary of DRBD does.
     let mut nodes = tops.map(|part| Path::new(DEV).join(part.name));
     match nodes.find(|node| block::is_held(node).unwrap_or(false)) {
@@ -80,27 +80,27 @@ pub(crate) fn check_not_used_by_hand(zvols: &Zvols, dataset: &str) -> Result<(),
 /// `mount -o ro` replays the journal. Other claims do not count, because udev's helpers make them for moments after each boot (rule 17).
 pub(crate) fn check_not_mounted_meanwhile(
     host: &KernelHost,
-    dataset: &str,
-    device: &Path,
+    zvol: &Opened,
+    is_one_filesystem: bool,
 ) -> Result<(), Failure> {
-    for part in parts_of(device)? {
-        let node = Path::new(DEV).join(&part.name);
-        if mount::is_mounted_from(Path::new(SYS), &part.name)?
-            && !block::is_read_only(&block::open(&node)?, &node)?
+    let (sys, dataset) = (Path::new(SYS), &zvol.dataset);
+    let disk = block::kernel_name(sys, zvol.id)?;
+    // All pods wait for this after a boot, so only a volume that may be a whole disk is searched.
+    let names = match is_one_filesystem {
+        true => vec![disk],
+        false => Vec::from_iter(block::parts(sys, &disk)?.into_iter().map(|part| part.name)),
+    };
+    for name in names {
+        let node = Path::new(DEV).join(&name);
+        if mount::is_mounted_from(sys, &name)? && !block::is_read_only(&block::open(&node)?, &node)?
         {
-            let noted =
-                host.zfs
-                    .set_property(dataset, &property_name(WRITE_CACHE), WRITTEN_BY_HAND);
+            let property = property_name(WRITE_CACHE);
+            let noted = host.zfs.set_property(dataset, &property, WRITTEN_BY_HAND);
             noted.map_err(zfs_failure)?;
             return Err(mounted_here(dataset, &node));
         }
     }
     Ok(())
-}
-
-fn parts_of(device: &Path) -> Result<Vec<Part>, SysError> {
-    let sys = Path::new(SYS);
-    block::parts(sys, &block::kernel_name(sys, block::dev_id(device)?)?)
 }
 
 fn mounted_here(dataset: &str, part: &Path) -> Failure {
