@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::block::{self, CloseWatch, Stack};
-use zvolt_kernel::process;
+use zvolt_kernel::{mount, process};
 
 use crate::node::holders::{self, Holder};
 use crate::node::observe::{Attachment, MountedDevice};
@@ -98,15 +98,19 @@ impl Node {
         Ok(())
     }
 
-    /// Fails while another process has the volume's zvol open, if that is on this machine.
+    /// Fails while another process has the volume's zvol open, or while it is mounted, if that zvol is on this machine.
     pub fn check_zvol_closed(&self, volume: &str, deadline: Instant) -> Result<(), Error> {
         let Some((zvol, _)) = self.observer().find_zvol(volume)? else {
             return Ok(());
         };
-        self.check_closed(
-            [block::kernel_name(&self.config.roots.sys, zvol)?],
-            deadline,
-        )
+        let sys = &self.config.roots.sys;
+        let name = block::kernel_name(sys, zvol)?;
+        if mount::is_mounted_from(sys, &name)? {
+            return Err(Error::failed_precondition(format!(
+                "/dev/{name} is still mounted: unmount it"
+            )));
+        }
+        self.check_closed([name], deadline)
     }
 
     /// Names what uses the volume on this machine; `None` if nothing is found in time. This reads the files, mappings and mounts of every

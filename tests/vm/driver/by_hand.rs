@@ -75,6 +75,12 @@ fn rule_04_no_node_is_admitted_while_a_raw_zvol_is_attached_by_hand() {
     );
     let refused = fleet.vm(STORAGE).ok(&while_open).unwrap();
     assert!(refused.contains("has it open"), "{refused}");
+    let zvol = "/dev/zvol/tank/csi/block/pvc-raw-rescued";
+    let while_mounted = format!(
+        "mkfs.ext4 -q {zvol} 32M && mount -m {zvol} /run/image && {{ {DRIVER} detach pvc-raw-rescued 2>&1; umount /run/image; }}"
+    );
+    let refused = fleet.vm(STORAGE).ok(&while_mounted).unwrap();
+    assert!(refused.contains("is still mounted"), "{refused}");
     run_zvolt(&fleet, STORAGE, 0, "detach pvc-raw-rescued");
     volume.attach_and_mount(NODE);
     let refused = run_zvolt(&fleet, STORAGE, 1, "publish pvc-raw-rescued /run/rescued");

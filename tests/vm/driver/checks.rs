@@ -172,6 +172,20 @@ fn fault_a_check_waits_for_room_and_is_undone_if_its_writes_fail() {
 }
 
 #[test]
+fn fault_a_read_only_flag_that_a_reader_has_left_does_not_stop_a_check() {
+    let fleet = Fleet::fresh();
+    let _pool = PoolGuard;
+    let (volume, written) = in_use(&fleet, "thin");
+    record_error(&volume);
+    volume.unpublish("node0").unwrap();
+    volume.unstage("node0").unwrap();
+    on_host(&volume, &format!("blockdev --setro /dev/zvol/{ZVOL}"));
+    volume.detach("node0").unwrap();
+    assert_recovers(&volume, &written);
+    finish(&volume);
+}
+
+#[test]
 fn fault_a_thick_volume_is_checked_in_a_pool_that_has_no_room_for_its_data_twice() {
     let fleet = Fleet::fresh();
     let _pool = PoolGuard;

@@ -121,6 +121,14 @@ impl Filesystems for KernelHost {
         let zvol = self.zvols.find(dataset)?;
         let zvol =
             zvol.ok_or_else(|| Failure::kernel(format!("zvol {dataset} has lost its device")))?;
+        // A reader on this host may have left its read-only flag behind.
+        if !block::is_held(&zvol.device)? {
+            block::set_access(
+                &block::open(&zvol.device)?,
+                &zvol.device,
+                block::Access::ReadWrite,
+            )?;
+        }
         format::repair_ext4(&zvol.device).map_err(|e| Failure::kernel(format!("{dataset}: {e}")))
     }
 }
