@@ -37,6 +37,7 @@ pub mod probe;
 pub mod process;
 pub mod reservation;
 pub mod systemd;
+pub mod tracepoint;
 pub mod trim;
 pub mod udev;
 pub mod uevent;

@@ -1,20 +1,20 @@
 //! The kernel threads of the NFS server, as `/proc` shows them. They tell of work that [`super::requests()`] does not list, but not for whom
 //! it is done.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::{Arc, Weak};
+
+use nix::errno::Errno;
 
 use crate::error::SysError;
+use crate::tracepoint::{Counter, Tracepoint};
 use crate::{attr, module};
 
 /// `PF_KTHREAD` in `linux/sched.h`. Any program can give itself the name of a kernel thread, but not this flag.
 const KERNEL_THREAD: u64 = 0x0020_0000;
-/// The functions in which a thread waits for its next request, depending on the version and on what the compiler has inlined.
-const IDLE_IN: [&str; 4] = [
-    "svc_recv",
-    "svc_get_next_xprt",
-    "svc_rqst_wait_for_work",
-    "svc_thread_wait_for_work",
-];
+/// A thread passes this once for each request, before it looks at any export (`svc_process_common`).
+const REQUEST_BEGINS: &str = "sunrpc/svc_process";
 
 /// What a thread is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,19 +25,63 @@ pub enum Work {
     Copy,
 }
 
-/// A thread of the server, in any network namespace.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Thread {
-    pid: String,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Identity {
+    pid: i32,
     /// In clock ticks since the boot. It tells the thread from a later one with the same ID.
     started: u64,
+}
+
+/// A thread of the server that was found busy, in any network namespace.
+#[derive(Debug)]
+pub struct Thread {
+    identity: Identity,
     work: Work,
+    /// The counter of its requests, and what that showed at some time after the thread was found.
+    requests: Option<(Arc<Counter>, u64)>,
 }
 
 impl Thread {
-    /// Whether it still exists, and does not wait for a request.
+    /// Whether it may still have the work that it was found with: it exists, is not idle, and is not known to have taken another request.
     pub fn is_busy(&self, proc: &Path) -> Result<bool, SysError> {
-        Ok(read_if_busy(proc, &self.pid, self.work)?.as_ref() == Some(self))
+        if let Some((counter, before)) = &self.requests
+            && counter.read()? != *before
+        {
+            return Ok(false);
+        }
+        let now = read_if_busy(proc, self.identity.pid, self.work)?;
+        Ok(now.is_some_and(|now| now.identity == self.identity))
+    }
+}
+
+/// Under full load, a thread goes from one request to the next, and is never idle. Only a counter then shows that a request has ended.
+/// Each needs a descriptor, so all who wait for a thread share one.
+#[derive(Debug, Default)]
+pub struct RequestCounters(BTreeMap<Identity, Weak<Counter>>);
+
+impl RequestCounters {
+    /// Lets [`Thread::is_busy`] notice from now on when these threads take another request.
+    pub fn watch(&mut self, threads: &mut [Thread]) -> Result<(), SysError> {
+        self.0.retain(|_, counter| counter.strong_count() > 0);
+        let mut unwatched = Vec::from_iter(threads);
+        unwatched.retain(|thread| thread.work == Work::Requests && thread.requests.is_none());
+        if unwatched.is_empty() {
+            return Ok(());
+        }
+        let tracepoint = Tracepoint::find(REQUEST_BEGINS)?;
+        for thread in unwatched {
+            let counter = match self.0.get(&thread.identity).and_then(Weak::upgrade) {
+                Some(counter) => counter,
+                None => match tracepoint.count_for(thread.identity.pid) {
+                    Err(error) if error.errno == Errno::ESRCH => continue,
+                    counter => Arc::new(counter?),
+                },
+            };
+            self.0.insert(thread.identity, Arc::downgrade(&counter));
+            let count = counter.read()?;
+            thread.requests = Some((counter, count));
+        }
+        Ok(())
     }
 }
 
@@ -53,15 +97,15 @@ pub fn copies_in_background(proc: &Path) -> Result<bool, SysError> {
 pub fn busy_threads(proc: &Path, work: Work) -> Result<Vec<Thread>, SysError> {
     let mut busy = Vec::new();
     for name in attr::list_if_present(proc)? {
-        if name.parse::<u32>().is_ok() {
-            busy.extend(read_if_busy(proc, &name, work)?);
+        if let Ok(pid) = name.parse() {
+            busy.extend(read_if_busy(proc, pid, work)?);
         }
     }
     Ok(busy)
 }
 
-fn read_if_busy(proc: &Path, pid: &str, work: Work) -> Result<Option<Thread>, SysError> {
-    let folder = proc.join(pid);
+fn read_if_busy(proc: &Path, pid: i32, work: Work) -> Result<Option<Thread>, SysError> {
+    let folder = proc.join(pid.to_string());
     let stat = match attr::read(&folder.join("stat")) {
         Err(_) if !folder.exists() => return Ok(None),
         stat => stat?,
@@ -75,10 +119,10 @@ fn read_if_busy(proc: &Path, pid: &str, work: Work) -> Result<Option<Thread>, Sy
     };
     let is_idle =
         work == Work::Requests && matches!(state, "S" | "I") && sleeps_until_request(&folder);
-    Ok((!is_idle).then(|| Thread {
-        pid: pid.to_owned(),
-        started,
+    Ok((!is_idle).then_some(Thread {
+        identity: Identity { pid, started },
         work,
+        requests: None,
     }))
 }
 
@@ -96,9 +140,10 @@ fn parse_stat<'a>(stat: &'a str, name: &str) -> Option<(&'a str, u64)> {
 /// idle, because it would otherwise be busy for ever. `wchan` is of no use before Linux 5.16.
 fn sleeps_until_request(folder: &Path) -> bool {
     attr::read(&folder.join("stack")).map_or(true, |stack| {
-        // It begins with a line such as `[<0>] svc_recv+0x7a7/0x8c0 [sunrpc]`.
-        let innermost = stack.split([' ', '+', '.']).nth(1);
-        innermost.is_some_and(|function| IDLE_IN.contains(&function))
+        // Its lines look like `[<0>] svc_recv+0x7a7/0x8c0 [sunrpc]`. The compiler can inline neither function. Since Linux 6.6, the first
+        // also calls the second.
+        let is_in = |function| stack.split([' ', '+', '.']).any(|word| word == function);
+        is_in("svc_recv") && !is_in("nfsd_dispatch")
     })
 }
 
@@ -112,17 +157,29 @@ mod tests {
     fn rule_04_only_kernel_threads_with_work_are_busy() {
         let folder = tempfile::tempdir().unwrap();
         let proc = folder.path();
-        let set = |pid: &str, name_and_state: &str, flags: u64, function: &str| {
+        let set = |pid: &str, name_and_state: &str, flags: u64, functions: &str| {
             fs::create_dir_all(proc.join(pid)).unwrap();
             let stat = format!(
                 "{pid} {name_and_state} 2 0 0 0 -1 {flags} 0 0 0 0 0 3 0 0 20 0 1 0 4711 0 0\n"
             );
             fs::write(proc.join(pid).join("stat"), stat).unwrap();
-            let stack = format!("[<0>] {function}+0x7a7/0x8c0\n[<0>] svc_recv+0x1/0x2 [sunrpc]\n");
-            fs::write(proc.join(pid).join("stack"), stack).unwrap();
+            let lines = functions
+                .split(' ')
+                .map(|function| format!("[<0>] {function}+0x7a7/0x8c0 [sunrpc]\n"));
+            fs::write(proc.join(pid).join("stack"), String::from_iter(lines)).unwrap();
         };
-        set("1", "(nfsd) I", KERNEL_THREAD, "svc_get_next_xprt.isra.0");
-        set("2", "(nfsd) S", KERNEL_THREAD, "cache_wait_req");
+        set(
+            "1",
+            "(nfsd) I",
+            KERNEL_THREAD,
+            "__switch_to svc_get_next_xprt.isra.0 svc_recv nfsd",
+        );
+        set(
+            "2",
+            "(nfsd) S",
+            KERNEL_THREAD,
+            "cache_wait_req nfsd_dispatch svc_process svc_recv nfsd",
+        );
         set("3", "(nfsd) R", KERNEL_THREAD, "svc_recv");
         set("4", "(copy thread) D", KERNEL_THREAD, "cv_wait_common");
         set("5", "(copy thread) R", 0x0040_0000, "");
@@ -131,12 +188,12 @@ mod tests {
         let pids = |threads: &[Thread]| {
             threads
                 .iter()
-                .map(|thread| thread.pid.clone())
+                .map(|thread| thread.identity.pid)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(pids(&requests), ["2", "3"]);
-        assert_eq!(pids(&copies), ["4"]);
-        assert_eq!(copies[0].started, 4711);
+        assert_eq!(pids(&requests), [2, 3]);
+        assert_eq!(pids(&copies), [4]);
+        assert_eq!(copies[0].identity.started, 4711);
 
         set("2", "(nfsd) S", KERNEL_THREAD, "svc_recv");
         fs::remove_dir_all(proc.join("4")).unwrap();

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use zvolt_kernel::nfsd::{NOBODY, PORT, Rights, RootMapping};
 
 use super::{Export, Fence, HostPhase};
-use crate::agent::host::nfs::{NfsAct, ObservedShares, SharedVolume, Withdrawal};
+use crate::agent::host::nfs::{NfsAct, ObservedShares, SharedVolume};
 use crate::agent::host::site::Site;
 use crate::model::names;
 use crate::model::network::OF_NODES;
@@ -76,16 +76,11 @@ impl<'a> NfsExport<'a> {
         let portal: SocketAddr = self.site.portal(self.volume).parse().ok()?;
         Some(SocketAddr::new(portal.ip(), PORT).to_string())
     }
+}
 
-    /// One act for all shares, so that the wait for one node does not delay the refusal of another.
-    fn withdraw(&self, shares: Vec<Share>) -> Option<NfsAct> {
-        (!shares.is_empty()).then(|| {
-            NfsAct::Withdraw(Withdrawal {
-                shares,
-                pool: self.volume.spec.pool.clone(),
-            })
-        })
-    }
+/// One act for all shares, so that the wait for one node does not delay the refusal of another.
+fn withdraw(shares: Vec<Share>) -> Option<NfsAct> {
+    (!shares.is_empty()).then_some(NfsAct::Withdraw(shares))
 }
 
 fn root_mapping(spec: &VolumeSpec) -> RootMapping {
@@ -108,7 +103,7 @@ impl Export for NfsExport<'_> {
         let leaving = self.recorded.iter().filter(|a| !self.remains(a));
         let shares = leaving.clone().map(|a| a.share.clone()).collect();
         Fence {
-            acts: Vec::from_iter(self.withdraw(shares)),
+            acts: Vec::from_iter(withdraw(shares)),
             hosts: leaving.map(|a| a.initiator_id.clone()).collect(),
         }
     }
@@ -119,7 +114,7 @@ impl Export for NfsExport<'_> {
         let unwanted = |share: &&Share| !wanted.contains(share);
         let seen = self.observed;
         let served = seen.exported.keys().chain(&seen.stale).filter(unwanted);
-        let withdrawal = self.withdraw(served.clone().cloned().collect());
+        let withdrawal = withdraw(served.clone().cloned().collect());
         let removals = served.chain(seen.left.iter().filter(unwanted));
         let removals = removals.cloned().map(NfsAct::Remove);
         withdrawal.into_iter().chain(removals).collect()

@@ -43,15 +43,6 @@ pub struct SharedVolume {
     pub needs_tls: bool,
 }
 
-/// The shares of one volume that their nodes lose.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Withdrawal {
-    /// The shares.
-    pub shares: Vec<Share>,
-    /// The volume's pool.
-    pub pool: String,
-}
-
 /// One act on the kernel's NFS server. Each is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NfsAct {
@@ -60,7 +51,7 @@ pub enum NfsAct {
     /// Start the server, unless it is running, and add the listeners that it lacks.
     Serve,
     /// Refuse all further requests for these shares, and only then wait for the work that the server has accepted for them.
-    Withdraw(Withdrawal),
+    Withdraw(Vec<Share>),
     /// Unmount a share that was withdrawn.
     Remove(Share),
     /// Make the kernel drop its references to datasets that it has served, so that they can be unmounted or destroyed.

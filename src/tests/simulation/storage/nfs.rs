@@ -13,7 +13,7 @@ use crate::agent::host::access::Access;
 use crate::agent::host::config::AgentConfig;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::machine::{HostEvent, HostEventSender};
-use crate::agent::host::nfs::{NfsAct, NfsServer, ObservedShares, SharedVolume, Withdrawal};
+use crate::agent::host::nfs::{NfsAct, NfsServer, ObservedShares, SharedVolume};
 use crate::agent::host::real::nfs::addresses::KnownAddresses;
 use crate::agent::host::real::nfs::check_clients;
 use crate::agent::host::real::nfs::rival::OtherNfsUser;
@@ -279,7 +279,7 @@ impl NfsServer for SimHost {
         match act {
             NfsAct::Export(volume) => self.nfs.export(volume),
             NfsAct::Serve => self.nfs.serve(),
-            NfsAct::Withdraw(Withdrawal { shares, .. }) => {
+            NfsAct::Withdraw(shares) => {
                 shares.iter().try_for_each(|share| self.nfs.withdraw(share))
             }
             NfsAct::Remove(share) => self.nfs.remove(share),

@@ -1,6 +1,6 @@
 //! A fence ends only when the server has finished what it had accepted from that node. Tier `systems` has the kernels that differ in this.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use zvolt_lab::{Running, Vm};
 
@@ -43,6 +43,15 @@ fn hang_a_write(stuck: &TestVolume<'_>, hung: &Hung) -> Running<'static> {
     hung.hang();
     SOON.until_ok(storage, "ps -o stat= -C nfsd | grep D");
     writer
+}
+
+/// Makes the disk of the pool `hung` slow.
+fn delay_writes(storage: &Vm, milliseconds: u32) {
+    let delay = format!(
+        "read -r _ size _ disk _ < <(dmsetup table hung) && \
+         dmsetup reload hung --table \"0 $size delay $disk 0 0 $disk 0 {milliseconds}\" && dmsetup resume hung"
+    );
+    storage.ok(&delay).unwrap();
 }
 
 /// Lets node0 ask the server for a long copy, and returns when that has begun.
@@ -154,17 +163,114 @@ fn rule_04_a_write_that_hangs_holds_up_the_fence_of_its_own_node_only() {
     hasty
         .controller_unpublish(&stuck.id, "node0")
         .expect_err("the fence has not waited for the write");
-    retry_while_busy(|| other.detach("node1"));
+    // Older kernels do not say whose request it is.
+    if has_linux(storage, [6, 7]) {
+        retry_while_busy(|| other.detach("node1"));
+    }
     hasty
         .controller_unpublish(&stuck.id, "node0")
         .expect_err("the fence has given up");
 
     hung.resume();
     retry_while_busy(|| stuck.detach("node0"));
+    retry_while_busy(|| other.detach("node1"));
     assert_ne!(writer.wait().unwrap().status, 0);
     remove_fenced(&stuck, "node0");
     holder.stop().unwrap();
     remove_fenced(&other, "node1");
+    fleet.assert_clean();
+    hung.undo();
+}
+
+/// The volume's own pool works all the time.
+#[test]
+fn slow_rule_04_a_copy_from_a_hung_pool_never_lands_after_the_fence() {
+    let fleet = Fleet::fresh();
+    let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
+    let hung = Hung::make(storage);
+    let source = fleet.create(&wanted("pvc-stuck").parameter("pool", "hung"));
+    let volume = fleet.create(&wanted("pvc-copied"));
+    source.attach_and_mount("node0");
+    volume.attach_and_mount("node0");
+    // This share keeps the dataset mounted on the storage host.
+    volume.attach("node1").unwrap();
+    let (from, to) = (source.target(), volume.target());
+    storage.ok("zfs set primarycache=metadata hung").unwrap();
+    node.ok(&format!("head -c 64K /dev/urandom > {from}/from"))
+        .unwrap();
+    storage.ok("zpool sync hung").unwrap();
+    hung.hang();
+    // The server makes so short a copy within the request.
+    let copy = format!("exec xfs_io -f -c 'copy_range -l 64K {from}/from' {to}/to");
+    let copy = node.spawn(&copy).unwrap();
+    SOON.until_ok(
+        storage,
+        "grep nfsd4_copy $(pgrep -x nfsd | sed 's,.*,/proc/&/stack,')",
+    );
+
+    let hasty = fleet.controller.within(Duration::from_secs(5));
+    let end = Instant::now() + Duration::from_secs(60);
+    let mut is_fenced = false;
+    while !is_fenced && Instant::now() < end {
+        is_fenced = hasty.controller_unpublish(&volume.id, "node0").is_ok();
+    }
+    let size = || storage.ok(COPIED).unwrap().trim().to_owned();
+    let before = size();
+    hung.resume();
+    copy.wait().unwrap();
+    let after = size();
+    assert!(
+        !is_fenced,
+        "the file had {before} bytes at the fence, and then {after}"
+    );
+    assert_eq!([before, after], ["0", "65536"]);
+
+    volume.detach("node1").unwrap();
+    for volume in [&volume, &source] {
+        retry_while_busy(|| volume.detach("node0"));
+    }
+    remove_fenced(&volume, "node0");
+    remove_fenced(&source, "node0");
+    fleet.assert_clean();
+    hung.undo();
+}
+
+#[test]
+fn slow_a_fence_ends_while_the_server_has_more_requests_than_threads() {
+    const NODES: [&str; 2] = ["node0", "node1"];
+    let fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    let hung = Hung::make(storage);
+    let loaded = fleet.create(&wanted("pvc-loaded").parameter("pool", "hung"));
+    let volume = fleet.create(&wanted("pvc-other"));
+    volume.attach_and_mount("node0");
+    storage.ok("zfs set sync=always hung").unwrap();
+    let writers = NODES.map(|node| {
+        loaded.attach_and_mount(node);
+        let write = format!(
+            "exec fio --name={node} --directory={} --ioengine=libaio --direct=1 --rw=randwrite --bs=4k --size=1M --iodepth=64 \
+             --fallocate=none --time_based --runtime=1h --thread",
+            loaded.target()
+        );
+        fleet.vm(node).spawn(&write).unwrap()
+    });
+    delay_writes(storage, 500);
+    let are_all_busy = "[ $(ps -o stat= -C nfsd | grep -c D) = $(cat /run/zvolt/nfsd/threads) ]";
+    SOON.until_ok(storage, are_all_busy);
+
+    let hasty = fleet.controller.within(Duration::from_secs(5));
+    retry_while_busy(|| hasty.controller_unpublish(&volume.id, "node0"));
+    SOON.until_ok(storage, are_all_busy);
+
+    delay_writes(storage, 0);
+    for (node, writer) in NODES.into_iter().zip(writers) {
+        writer.stop().unwrap();
+        retry_while_busy(|| loaded.detach(node));
+    }
+    loaded.unpublish("node1").unwrap();
+    retry_while_busy(|| loaded.unstage("node1"));
+    remove_fenced(&volume, "node0");
+    remove_fenced(&loaded, "node0");
     fleet.assert_clean();
     hung.undo();
 }

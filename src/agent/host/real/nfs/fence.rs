@@ -1,7 +1,8 @@
 //! Fences a node from an NFS share.
 
 use std::path::Path;
-use std::sync::Once;
+use std::slice;
+use std::sync::{Arc, Mutex, Once};
 use std::time::Instant;
 
 use zvolt_kernel::error::Errno;
@@ -12,25 +13,31 @@ use super::CONTROL;
 use super::answers::{KEPT, REFUSED};
 use super::server::KernelServer;
 use super::shares::{client_in, is_handle_of};
-use super::unfinished::{ATTEMPT, FencedNode, Unfinished};
+use super::unfinished::{FencedNode, LATER_ATTEMPT, Unfinished};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::nfs::Withdrawal;
 use crate::model::share::Share;
 use crate::model::volume::reason;
 use crate::ops::Locked as _;
 
 impl KernelServer {
-    pub(super) fn withdraw(&self, withdrawal: &Withdrawal) -> Result<(), Failure> {
-        let Withdrawal { shares, pool } = withdrawal;
+    pub(super) fn withdraw(&self, shares: &[Share]) -> Result<(), Failure> {
         turn_off_local_io();
         // A failure must not spare the other nodes.
-        let refusals = Vec::from_iter(shares.iter().map(|share| self.refuse(share, pool)));
+        let refusals = Vec::from_iter(shares.iter().map(|share| self.refuse(share)));
         refusals.into_iter().collect::<Result<(), _>>()?;
         self.await_unfinished(shares)
     }
 
+    /// Does what an earlier call of `withdraw` has left undone.
+    pub(super) fn finish_withdrawal(&self, share: &Share) -> Result<(), Failure> {
+        if !self.unfinished.locked().contains_key(share) {
+            self.refuse(share)?;
+        }
+        self.await_unfinished(slice::from_ref(share))
+    }
+
     /// Makes the kernel refuse all further requests for the share, and notes the work that it has already accepted.
-    fn refuse(&self, share: &Share, pool: &str) -> Result<(), Failure> {
+    fn refuse(&self, share: &Share) -> Result<(), Failure> {
         // Start with the handles that we remember. The kernel may have dropped a handle from its cache while a request still uses it.
         let mut shares = self.shares.locked();
         shares.withdraw(share);
@@ -70,31 +77,42 @@ impl KernelServer {
             .iter()
             .filter_map(|h| client_in(&h.domain))
             .collect();
-        // Without handles, only an earlier agent can have served the share. A retry waits only for what the first attempt has found.
-        if (may_be_used || !addresses.is_empty()) && !self.unfinished.locked().contains_key(share) {
+        // A retry waits only for what the first attempt has found.
+        if self.unfinished.locked().contains_key(share) {
+            return Ok(());
+        }
+        // Without handles, only an earlier agent can have served the share.
+        let unfinished = if may_be_used || !addresses.is_empty() {
             let node = FencedNode {
                 addresses,
-                pool: pool.to_owned(),
                 share: self.root.join(share.name()),
                 control: self.run.join(CONTROL),
             };
-            let unfinished = Unfinished::of_node(&self.proc, node)?;
-            self.unfinished.locked().insert(share.clone(), unfinished);
-        }
+            Unfinished::of_node(&self.proc, node)?
+        } else {
+            Unfinished::nothing()
+        };
+        let unfinished = Arc::new(Mutex::new(unfinished));
+        self.unfinished
+            .locked()
+            .entry(share.clone())
+            .or_insert(unfinished);
         Ok(())
     }
 
     /// Fails if the work that was noted for these shares does not end soon.
-    pub(super) fn await_unfinished(&self, shares: &[Share]) -> Result<(), Failure> {
-        let end = Instant::now() + ATTEMPT;
+    fn await_unfinished(&self, shares: &[Share]) -> Result<(), Failure> {
+        let end = Instant::now() + LATER_ATTEMPT;
         let mut busy = None;
         for share in shares {
-            let Some(mut unfinished) = self.unfinished.locked().remove(share) else {
+            // It stays in the map, because the fence after a failover can run beside the volume's reconcile.
+            let Some(unfinished) = self.unfinished.locked().get(share).cloned() else {
                 continue;
             };
-            let has_ended = unfinished.wait(&self.proc, end);
-            self.unfinished.locked().insert(share.clone(), unfinished);
-            if !has_ended? {
+            if !unfinished
+                .locked()
+                .wait(&self.proc, &self.request_counters, end)?
+            {
                 busy = Some(share);
             }
         }
@@ -104,8 +122,8 @@ impl KernelServer {
         Err(Failure::transient(
             reason::BUSY,
             format!(
-                "a node was cut off from {}, but the NFS server has not finished the node's last requests or copies: no other \
-                 node is admitted until it has; see zpool status",
+                "a node was cut off from {}, but the NFS server has not finished requests or copies that may be that node's: no \
+                 other node is admitted until it has; see zpool status",
                 share.handle
             ),
         ))

@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::slice;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
@@ -14,14 +13,14 @@ use std::time::{Duration, Instant};
 
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::mount::{self, Access, FsMount};
-use zvolt_kernel::nfsd::{self, PORT, Server, State};
+use zvolt_kernel::nfsd::{self, PORT, RequestCounters, Server, State};
 use zvolt_kernel::{SysError, module};
 
 use super::answers::NfsdHandle;
 use super::listeners::Listeners;
 use super::rival::OtherNfsUser;
 use super::shares::Shares;
-use super::unfinished::{ATTEMPT, Unfinished};
+use super::unfinished::Unfinished;
 use super::upkeep::threads_for;
 use super::{CONTROL, LEASE_SECONDS, SHARES};
 use crate::agent::host::config::AgentConfig;
@@ -81,8 +80,9 @@ pub struct KernelServer {
     listeners: Mutex<Listeners>,
     pub(super) events: Arc<HostEventSender>,
     pub(super) shares: Mutex<Shares>,
-    /// For each share that is withdrawn and not yet removed, the work that its fence still waits for.
-    pub(super) unfinished: Mutex<BTreeMap<Share, Unfinished>>,
+    /// For each share that the kernel refuses and that is not yet removed, the work that its fence still waits for.
+    pub(super) unfinished: Mutex<BTreeMap<Share, Arc<Mutex<Unfinished>>>>,
+    pub(super) request_counters: Mutex<RequestCounters>,
     pub(super) attached: OnceLock<NfsdHandle>,
     /// Held while the server is being started.
     starting: Mutex<()>,
@@ -114,6 +114,7 @@ impl KernelServer {
             settings,
             events,
             unfinished: Mutex::default(),
+            request_counters: Mutex::default(),
             attached: OnceLock::new(),
             starting: Mutex::default(),
             released: Mutex::default(),
@@ -172,7 +173,8 @@ impl KernelServer {
         // Flush the caches and wait for running requests before closing the files, so that no request reopens one. Ignore a timeout,
         // because a slow request may be for another pool.
         self.release_datasets()?;
-        let _ = Unfinished::all_requests()?.wait(&self.proc, Instant::now() + ATTEMPT);
+        let _ =
+            Unfinished::all_requests()?.wait(&self.proc, &self.request_counters, Instant::now());
         for share in &shares {
             self.release_files(share)?;
             self.unmount(share)?;
@@ -206,7 +208,7 @@ impl KernelServer {
         match act {
             NfsAct::Export(volume) => self.export(volume),
             NfsAct::Serve => self.serve(),
-            NfsAct::Withdraw(withdrawal) => self.withdraw(withdrawal),
+            NfsAct::Withdraw(shares) => self.withdraw(shares),
             NfsAct::Remove(share) => self.remove(share),
             NfsAct::Release => self.release_datasets(),
         }
@@ -396,8 +398,8 @@ impl KernelServer {
     }
 
     fn remove(&self, share: &Share) -> Result<(), Failure> {
-        // A share that the status does not list is withdrawn only once, even if that has timed out.
-        self.await_unfinished(slice::from_ref(share))?;
+        // A share that the status does not list is withdrawn only once, even if that has failed or timed out.
+        self.finish_withdrawal(share)?;
         let is_last = self.shares.locked().is_last(share);
         if is_last {
             // This was the volume's last share, so close its open files. A client that still uses other volumes would otherwise keep them
@@ -437,7 +439,6 @@ fn make_folder(path: &Path, mode: u32) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::host::nfs::Withdrawal;
     use crate::agent::host::real::nfs::shares::tests::{NODE, admitted};
 
     fn server_on(host: &Path, await_shares: Duration) -> Arc<KernelServer> {
@@ -468,15 +469,27 @@ mod tests {
         );
         let server = begun(3600);
         assert!(!is_started(&server));
-        let withdrawal = Withdrawal {
-            shares: vec![share],
-            pool: there.spec.pool.clone(),
-        };
-        server.act(&NfsAct::Withdraw(withdrawal)).unwrap();
+        server.act(&NfsAct::Withdraw(vec![share])).unwrap();
         assert!(
             is_started(&server),
             "the server starts once the awaited share is withdrawn"
         );
+    }
+
+    #[test]
+    fn rule_04_a_share_is_not_removed_until_its_refusal_has_worked() {
+        let host = tempfile::tempdir().unwrap();
+        let server = server_on(host.path(), Duration::ZERO);
+        let (_, share) = admitted("fenced");
+        // The server has caches, but they cannot be opened.
+        let cache = host.path().join("net/rpc/nfsd.fh");
+        fs::create_dir_all(&cache).unwrap();
+        server
+            .act(&NfsAct::Withdraw(vec![share.clone()]))
+            .unwrap_err();
+        server.act(&NfsAct::Remove(share.clone())).unwrap_err();
+        fs::remove_dir(cache).unwrap();
+        server.act(&NfsAct::Remove(share)).unwrap();
     }
 
     #[test]

@@ -2,35 +2,38 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, Once};
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::nfsd::{self, Request, Thread, Work};
-use zvolt_kernel::{SysError, mount, zfs};
+use zvolt_kernel::nfsd::{self, Request, RequestCounters, Thread, Work};
+use zvolt_kernel::{SysError, mount};
 
 use super::LEASE_SECONDS;
+use crate::ops::Locked as _;
 use crate::ops::backoff::Backoff;
 
-/// How long one attempt waits. The next attempt continues to wait.
-pub(super) const ATTEMPT: Duration = Duration::from_secs(2);
+/// How long the first attempt waits.
+const FIRST_ATTEMPT: Duration = Duration::from_secs(2);
+/// Later attempts are short, so that fences that wait for a hung pool leave the workers to other volumes.
+pub(super) const LATER_ATTEMPT: Duration = Duration::from_millis(100);
 /// A thread of a busy server is idle only for moments.
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
-/// A pool that has just begun to hang seems to work for up to three attempts, until its next transaction group is due.
-const ATTEMPTS_WITH_PROGRESS: u32 = 6;
+/// Most requests end sooner, and those fences are spared the cost of counters.
+const COUNT_AFTER: Duration = Duration::from_millis(50);
 
 /// The node that was cut off from a share.
 #[derive(Debug)]
 pub(super) struct FencedNode {
     /// Empty if they are not known, so that any client may be that node.
     pub(super) addresses: Vec<IpAddr>,
-    /// The volume's pool.
-    pub(super) pool: String,
     /// Where the share is mounted.
     pub(super) share: PathBuf,
     /// Where the server's control files are mounted.
     pub(super) control: PathBuf,
 }
 
-/// The kernel does not say whose work its threads do. So we wait for them only if they can have some of this node.
+/// The kernel does not say whose work its threads do. So we wait for them only if they can have some of this node. A thread that hangs in
+/// another pool is no exception: it may be copying from there into this volume.
 impl FencedNode {
     /// Some requests, such as a rename, need no open file. So this holds until the node has unmounted all its shares of this host.
     fn may_have_requests(&self) -> Result<bool, SysError> {
@@ -53,47 +56,36 @@ impl FencedNode {
     }
 }
 
-/// Limits the wait for threads that answer requests. Under full load they are never seen idle, and they may hang in another pool.
-#[derive(Debug, Default)]
-struct PoolProgress {
-    pool: String,
-    unwritten_group: Option<u64>,
-    /// In how many attempts the pool has finished the transaction group that it was writing.
-    attempts: u32,
-}
-
-impl PoolProgress {
-    /// Counts an attempt. Returns whether the pool has worked for so long that it can hardly still hold up a request.
-    fn has_caught_up(&mut self, proc: &Path) -> bool {
-        let unwritten = zfs::unwritten_group(proc, &self.pool);
-        self.attempts += u32::from(unwritten.is_none() || unwritten != self.unwritten_group);
-        self.unwritten_group = unwritten;
-        self.attempts >= ATTEMPTS_WITH_PROGRESS
-    }
-}
-
 /// The work that is still running.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Unfinished {
+    found_at: Instant,
     requests: Vec<Request>,
     threads: Vec<Thread>,
-    /// Set while `threads` are those that answer requests.
-    progress: Option<PoolProgress>,
     /// Whose copies are yet to be looked for. That comes last, because a request can start one.
     copies_of: Option<FencedNode>,
 }
 
 impl Unfinished {
+    pub(super) fn nothing() -> Self {
+        Self {
+            found_at: Instant::now(),
+            requests: Vec::new(),
+            threads: Vec::new(),
+            copies_of: None,
+        }
+    }
+
     /// The requests of all clients, if the kernel lists them.
     pub(super) fn all_requests() -> Result<Self, SysError> {
         Ok(Self {
             requests: nfsd::requests()?.unwrap_or_default(),
-            ..Self::default()
+            ..Self::nothing()
         })
     }
 
     pub(super) fn of_node(proc: &Path, node: FencedNode) -> Result<Self, SysError> {
-        let mut found = Self::default();
+        let mut found = Self::nothing();
         if let Some(requests) = nfsd::requests()? {
             let is_of_node = |request: &Request| {
                 node.addresses.is_empty() || node.addresses.iter().any(|a| request.may_be_from(*a))
@@ -101,25 +93,30 @@ impl Unfinished {
             found.requests = requests.into_iter().filter(is_of_node).collect();
         } else if node.may_have_requests()? {
             found.threads = nfsd::busy_threads(proc, Work::Requests)?;
-            found.progress = Some(PoolProgress {
-                pool: node.pool.clone(),
-                ..PoolProgress::default()
-            });
         }
         found.copies_of = nfsd::copies_in_background(proc)?.then_some(node);
         Ok(found)
     }
 
-    /// Returns whether all of it has ended in time.
-    pub(super) fn wait(&mut self, proc: &Path, end: Instant) -> Result<bool, SysError> {
+    /// Returns whether all of it has ended by `end`, or in the time of a first attempt.
+    pub(super) fn wait(
+        &mut self,
+        proc: &Path,
+        counters: &Mutex<RequestCounters>,
+        end: Instant,
+    ) -> Result<bool, SysError> {
+        let end = end.max(self.found_at + FIRST_ATTEMPT);
+        let mut count_from = Some(self.found_at + COUNT_AFTER);
         let mut backoff = Backoff::new(Duration::from_millis(1), LONGEST_PAUSE);
         loop {
             self.forget_ended(proc)?;
+            if count_from.take_if(|from| *from <= Instant::now()).is_some() {
+                self.count_requests(counters);
+            }
             if self.requests.is_empty() && self.threads.is_empty() {
                 let Some(node) = &self.copies_of else {
                     return Ok(true);
                 };
-                self.progress = None;
                 if node.may_have_copies(proc)? {
                     self.threads = nfsd::busy_threads(proc, Work::Copy)?;
                 }
@@ -127,15 +124,17 @@ impl Unfinished {
             } else if Instant::now() < end {
                 // Poll, because the kernel sends no event when a request ends.
                 std::thread::park_timeout(backoff.next_pause());
-            } else if self
-                .progress
-                .as_mut()
-                .is_some_and(|pool| pool.has_caught_up(proc))
-            {
-                self.threads.clear();
             } else {
                 return Ok(false);
             }
+        }
+    }
+
+    /// A failure only makes the wait longer.
+    fn count_requests(&mut self, counters: &Mutex<RequestCounters>) {
+        static WARNING: Once = Once::new();
+        if let Err(error) = counters.locked().watch(&mut self.threads) {
+            WARNING.call_once(|| tracing::warn!(%error, "the NFS server cannot be traced, so under full load a fence waits until the load ends: boot Linux 6.7 or later"));
         }
     }
 
@@ -171,7 +170,6 @@ mod tests {
         let may_have_copies = |share: &str| {
             let node = FencedNode {
                 addresses: Vec::new(),
-                pool: "tank".into(),
                 share: share.into(),
                 control: root.into(),
             };
