@@ -113,7 +113,7 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
         let created = endpoint
             .write(Method::POST, &target, &object, (JSON, &body))
             .await?;
-        // Then etcd was restored, which the watch would notice only after minutes.
+        // Then etcd was restored, which the watch may not have noticed yet.
         if is_before(&created.metadata().resource_version, &seen) {
             for cache in self.host_caches.locked().values().chain(self.cache.get()) {
                 cache.discard();

@@ -1,6 +1,6 @@
 //! Watches objects in the Kubernetes API. A watch starts at the resource version of a list. When it breaks, it resumes from the last
-//! version that it saw. We list the objects again if the server no longer has that version (410 Gone), or seems to be behind it, as
-//! after etcd was restored from a backup. Subscribers then receive the differences.
+//! version that it saw. We list the objects again if the server no longer has that version (410 Gone), or if etcd may have been restored
+//! from a backup: the server seems to be behind that version, or was away. Subscribers then receive the differences.
 
 use std::time::Duration;
 
@@ -51,6 +51,8 @@ pub(super) struct WatchTask<F> {
     idle_timeout: Duration,
     /// How many watches in a row have timed out without an event.
     timeouts: u32,
+    /// When the server began to answer the current watch.
+    opened_at: Option<Instant>,
 }
 
 /// How to continue a watch.
@@ -70,6 +72,7 @@ impl<F: Follower> WatchTask<F> {
             next: Next::List,
             idle_timeout: IDLE_TIMEOUT,
             timeouts: 0,
+            opened_at: None,
         }
     }
 
@@ -81,6 +84,10 @@ impl<F: Follower> WatchTask<F> {
             let outcome = self.run_once().await;
             if begin.elapsed() > PAUSE.1 {
                 failures = 0;
+            }
+            // A restored etcd can pass our version before we are back. The server would then resume without a word about what was undone.
+            if self.was_server_away(&outcome) {
+                self.next = Next::List;
             }
             match outcome {
                 Err(Error::Refused { code: GONE, .. }) => self.next = Next::List,
@@ -97,6 +104,16 @@ impl<F: Follower> WatchTask<F> {
         }
     }
 
+    /// Whether the last watch got no answer, or one that ended at once, as from a proxy. A server that refuses us, or is overloaded, is
+    /// not asked for a list too.
+    fn was_server_away(&mut self, outcome: &Result<(), Error>) -> bool {
+        let has_lasted = self
+            .opened_at
+            .take()
+            .is_some_and(|at| at.elapsed() > PAUSE.1);
+        !has_lasted && !matches!(outcome, Err(Error::Refused { code: 400..500, .. }))
+    }
+
     /// Runs one watch until it ends.
     async fn run_once(&mut self) -> Result<(), Error> {
         if self.next == Next::List {
@@ -104,6 +121,7 @@ impl<F: Follower> WatchTask<F> {
             self.next = Next::Resume;
         }
         let mut events = self.follower.watch(&self.position).await?;
+        self.opened_at = Some(Instant::now());
         while self.next == Next::Resume {
             let limit = self.idle_timeout * 2_u32.pow(self.timeouts.min(MAX_DOUBLINGS));
             let Ok(event) = timeout(limit, events.next()).await else {
@@ -267,6 +285,21 @@ pub(super) mod tests {
             let received = received.lock().unwrap();
             assert!(received[1].contains("resourceVersion=100"), "{received:?}");
             assert!(!received[2].contains("watch=true"), "{received:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_restore_of_etcd_is_noticed_even_if_it_has_passed_the_version_of_the_watch() {
+        let failure = |code: u16| json!({"type": "ERROR", "object": {"status": "Failure", "message": "", "reason": "", "code": code}});
+        let added = json!({"type": "ADDED", "object": object("new", "1", "121")});
+        for (code, expected) in [(503, "v 30"), (429, "new 121")] {
+            let lists = vec![
+                list("100", &[object("v", "1", "90")]),
+                list("120", &[object("v", "1", "30")]),
+            ];
+            let (client, _) = server(lists, vec![failure(code), added.clone()]);
+            let changes = changes_from(client, IDLE_TIMEOUT, 2).await;
+            assert_eq!(changes, ["v 90", expected]);
         }
     }
 

@@ -309,7 +309,7 @@ fn a_promoted_volume_gets_a_snapshot_a_limit_and_a_replica_and_moves() {
     hosts.assert_clean();
 }
 
-/// The failover is that of docs/recovery.md. The restore is a plain copy, so zvolt needs minutes to notice it.
+/// The failover is that of docs/recovery.md. The restore is a plain copy, so only the outage shows it.
 #[test]
 fn slow_volume_move_is_found_again_after_a_restore_of_etcd() {
     let hosts = start();
@@ -325,7 +325,7 @@ fn slow_volume_move_is_found_again_after_a_restore_of_etcd() {
         let mut conditions = found.iter().flat_map(|v| &v.status.conditions);
         conditions.any(|c| [reason::NOT_SERVED, reason::DATASET_MISSING].contains(&&*c.reason))
     };
-    Wait::seconds(360)
+    Wait::seconds(50)
         .every_ms(2000)
         .until("the old host misses the volume", || {
             accept(volume.object().map(Box::new), is_reported)
