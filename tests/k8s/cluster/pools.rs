@@ -10,11 +10,12 @@ use zvolt_lab::fleet::{Member, REMOVE_EXPORTS};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 
 use super::adopt::ADMIN;
-use super::fixture::{FS, Volume};
+use super::fixture::{FS, Volume, driver_objects};
 use super::pair::{
     ADDRESS, MAPPED, POOL, Pair, fail_disk, has_address, has_event, pool_object, restore_disk,
 };
 use crate::fixture::machines::lab;
+use crate::hung_pool::Hung;
 use crate::plane::{Api, GROUP, block_on, plane};
 
 #[test]
@@ -53,6 +54,45 @@ fn a_pool_moves_there_and_back_while_pods_write() {
         volume.unmount_and_detach("node0");
         volume.delete();
     }
+}
+
+/// The fence waits, because its node also has a request that hangs in another pool.
+#[test]
+fn slow_a_pool_moves_while_the_fence_of_one_of_its_shares_waits() {
+    let pair = Pair::new(|agent| agent);
+    let first = pair.agents[0].vm();
+    let hung = Hung::make(first);
+    pair.wait_until("the pool is known", || {
+        let host = block_on(async {
+            Api::new()
+                .await
+                .get(&driver_objects("storagenodes/storage0"))
+                .await
+        });
+        host["status"]["pools"].to_string().contains("\"hung\"")
+    });
+    let (fenced, fenced_writer) = pair.write_to("pvc-fenced", SHARED);
+    let (stuck, stuck_writer) = pair.write_in("hung", "pvc-stuck", SHARED);
+    fenced_writer.wait_for_progress().unwrap();
+    hung.hang();
+    let is_stuck = "for _ in 1 2 3; do sleep 1; ps -o stat= -C nfsd | grep -q D || exit; done";
+    pair.wait_until("a request hangs", || first.ok(is_stuck).is_ok());
+    let hasty = pair.cluster.controller.csi.within(Duration::from_secs(10));
+    hasty
+        .controller_unpublish(&fenced.id, "node0")
+        .expect_err("the fence has not waited");
+
+    pair.move_to("storage1");
+    fenced.detach("node0");
+    fenced_writer.wait_for_failure().unwrap();
+
+    hung.resume();
+    stuck_writer.finish_and_check(lab()).unwrap();
+    stuck.unmount_and_detach("node0");
+    stuck.delete();
+    fenced.unmount_on("node0");
+    fenced.delete();
+    hung.undo();
 }
 
 #[test]

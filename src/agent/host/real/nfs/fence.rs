@@ -13,7 +13,7 @@ use super::CONTROL;
 use super::answers::{KEPT, REFUSED};
 use super::server::KernelServer;
 use super::shares::{client_in, is_handle_of};
-use super::unfinished::{FencedNode, LATER_ATTEMPT, Unfinished};
+use super::unfinished::{FencedNode, Unfinished};
 use crate::agent::host::failure::Failure;
 use crate::model::share::Share;
 use crate::model::volume::reason;
@@ -102,7 +102,7 @@ impl KernelServer {
 
     /// Fails if the work that was noted for these shares does not end soon.
     fn await_unfinished(&self, shares: &[Share]) -> Result<(), Failure> {
-        let end = Instant::now() + LATER_ATTEMPT;
+        let begun = Instant::now();
         let mut busy = None;
         for share in shares {
             // It stays in the map, because the fence after a failover can run beside the volume's reconcile.
@@ -111,7 +111,7 @@ impl KernelServer {
             };
             if !unfinished
                 .locked()
-                .wait(&self.proc, &self.request_counters, end)?
+                .wait(&self.proc, &self.request_counters, begun)?
             {
                 busy = Some(share);
             }

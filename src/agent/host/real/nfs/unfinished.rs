@@ -12,10 +12,11 @@ use super::LEASE_SECONDS;
 use crate::ops::Locked as _;
 use crate::ops::backoff::Backoff;
 
-/// How long the first attempt waits.
-const FIRST_ATTEMPT: Duration = Duration::from_secs(2);
-/// Later attempts are short, so that fences that wait for a hung pool leave the workers to other volumes.
-pub(super) const LATER_ATTEMPT: Duration = Duration::from_millis(100);
+/// How long one attempt waits. The next attempt continues to wait.
+const ATTEMPT: Duration = Duration::from_secs(2);
+/// Work that has run for this long probably hangs. Attempts are then short, so that they leave the workers to other volumes.
+const HUNG_AFTER: Duration = Duration::from_secs(30);
+const SHORT_ATTEMPT: Duration = Duration::from_millis(100);
 /// A thread of a busy server is idle only for moments.
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 /// Most requests end sooner, and those fences are spared the cost of counters.
@@ -98,14 +99,15 @@ impl Unfinished {
         Ok(found)
     }
 
-    /// Returns whether all of it has ended by `end`, or in the time of a first attempt.
+    /// Returns whether all of it has ended within the attempt that has begun at this time.
     pub(super) fn wait(
         &mut self,
         proc: &Path,
         counters: &Mutex<RequestCounters>,
-        end: Instant,
+        begun: Instant,
     ) -> Result<bool, SysError> {
-        let end = end.max(self.found_at + FIRST_ATTEMPT);
+        let is_hung = self.found_at.elapsed() > HUNG_AFTER;
+        let end = begun + if is_hung { SHORT_ATTEMPT } else { ATTEMPT };
         let mut count_from = Some(self.found_at + COUNT_AFTER);
         let mut backoff = Backoff::new(Duration::from_millis(1), LONGEST_PAUSE);
         loop {
