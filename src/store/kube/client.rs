@@ -20,7 +20,7 @@ use kube::client::{Body, ConfigExt as _};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use rustls::pki_types::ServerName;
-use tower::retry::RetryLayer;
+use tower::retry::{Policy, RetryLayer};
 use tower::{BoxError, ServiceBuilder};
 
 use super::api::{is_watch, with_causes};
@@ -95,7 +95,7 @@ fn build(config: Config, silence_limit: Duration) -> Result<Client, Error> {
         .build(connector().enable_http2().wrap_connector(tcp));
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
-        .layer(RetryLayer::new(RetryPolicy::server_retry()))
+        .layer(RetryLayer::new(ExceptWatches(RetryPolicy::server_retry())))
         .option_layer(config.auth_layer().map_err(no_client)?)
         .layer(config.extra_headers_layer().map_err(no_client)?)
         .map_err(BoxError::from)
@@ -106,6 +106,29 @@ fn build(config: Config, silence_limit: Duration) -> Result<Client, Error> {
             },
         );
     Ok(Client::new(service, config.default_namespace))
+}
+
+/// A watch has its own retries, and must see whether the server is busy or away.
+#[derive(Clone)]
+struct ExceptWatches<P>(P);
+
+impl<P: Policy<Request<Body>, Res, E>, Res, E> Policy<Request<Body>, Res, E> for ExceptWatches<P> {
+    type Future = P::Future;
+
+    fn retry(
+        &mut self,
+        request: &mut Request<Body>,
+        result: &mut Result<Res, E>,
+    ) -> Option<P::Future> {
+        self.0.retry(request, result)
+    }
+
+    fn clone_request(&mut self, request: &Request<Body>) -> Option<Request<Body>> {
+        match is_watch(request.uri()) {
+            true => None,
+            false => self.0.clone_request(request),
+        }
+    }
 }
 
 fn no_client(error: impl std::error::Error) -> Error {
@@ -185,6 +208,35 @@ mod tests {
         let (mut next, _) = accepted.expect("a new connection").unwrap();
         let request = read_request(&mut next).await;
         assert!(request.contains("resourceVersion=7"), "{request}");
+    }
+
+    #[tokio::test]
+    async fn a_watch_lists_again_if_the_server_was_away_but_not_if_it_is_busy() {
+        let (server, client) = server_and_client().await;
+        let volumes = KubeObjects::<Volume>::new(&client, "ns");
+        let _watch = volumes.watch(None);
+        let list = json!({"metadata": {"resourceVersion": "7"}, "items": []});
+        for (is_watch, status) in [
+            (false, "200 OK"),
+            (true, "429 Too Many Requests"),
+            (true, "503 Service Unavailable"),
+            (false, "200 OK"),
+        ] {
+            let (mut connection, _) = timeout(PATIENCE, server.accept()).await.unwrap().unwrap();
+            let request = read_request(&mut connection).await;
+            assert_eq!(request.contains("watch=true"), is_watch, "{request}");
+            let body = if is_watch {
+                &json!("from a proxy")
+            } else {
+                &list
+            };
+            answer(
+                &mut connection,
+                &format!("{status}\r\nconnection: close"),
+                body,
+            )
+            .await;
+        }
     }
 
     #[tokio::test]

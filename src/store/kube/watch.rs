@@ -21,8 +21,13 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 const MAX_DOUBLINGS: u32 = 3;
 /// The first and the longest pause between retries. The first retry happens at once.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// The same between lists after which no watch has lasted. They cost the server much more.
+const LIST_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// HTTP status if the server no longer has the version from which the watch should resume.
 const GONE: u16 = 410;
+/// HTTP status if the server asks us to come back later.
+const BUSY: u16 = 429;
+const QUIET_RETRIES: u32 = 8;
 
 /// Defines which objects a watch covers, and handles its events.
 pub(super) trait Follower: Send + Sync {
@@ -53,6 +58,8 @@ pub(super) struct WatchTask<F> {
     timeouts: u32,
     /// When the server began to answer the current watch.
     opened_at: Option<Instant>,
+    /// How many lists there have been since a watch has lasted.
+    lists: u32,
 }
 
 /// How to continue a watch.
@@ -73,6 +80,7 @@ impl<F: Follower> WatchTask<F> {
             idle_timeout: IDLE_TIMEOUT,
             timeouts: 0,
             opened_at: None,
+            lists: 0,
         }
     }
 
@@ -85,12 +93,21 @@ impl<F: Follower> WatchTask<F> {
             if begin.elapsed() > PAUSE.1 {
                 failures = 0;
             }
-            // A restored etcd can pass our version before we are back. The server would then resume without a word about what was undone.
-            if self.was_server_away(&outcome) {
+            let has_lasted = self
+                .opened_at
+                .take()
+                .is_some_and(|at| at.elapsed() > PAUSE.1);
+            if has_lasted {
+                self.lists = 0;
+            } else if !matches!(outcome, Err(Error::Refused { code: 400..500, .. })) {
+                // The server was away, and etcd may have been restored. If that has passed our version, a watch would resume as if nothing
+                // had been undone.
                 self.next = Next::List;
             }
             match outcome {
                 Err(Error::Refused { code: GONE, .. }) => self.next = Next::List,
+                // That is normal while the server fills its cache.
+                Err(Error::Refused { code: BUSY, .. }) if failures < QUIET_RETRIES => {}
                 Err(error) if failures == 0 => {
                     tracing::info!(kind = F::KIND, %error, "the watch is started again");
                 }
@@ -99,19 +116,12 @@ impl<F: Follower> WatchTask<F> {
                 }
                 _ => {}
             }
-            pause(failures).await;
+            pause(PAUSE, failures).await;
+            if self.next == Next::List {
+                pause(LIST_PAUSE, self.lists.saturating_sub(1)).await;
+            }
             failures += 1;
         }
-    }
-
-    /// Whether the last watch got no answer, or one that ended at once, as from a proxy. A server that refuses us, or is overloaded, is
-    /// not asked for a list too.
-    fn was_server_away(&mut self, outcome: &Result<(), Error>) -> bool {
-        let has_lasted = self
-            .opened_at
-            .take()
-            .is_some_and(|at| at.elapsed() > PAUSE.1);
-        !has_lasted && !matches!(outcome, Err(Error::Refused { code: 400..500, .. }))
     }
 
     /// Runs one watch until it ends.
@@ -119,6 +129,7 @@ impl<F: Follower> WatchTask<F> {
         if self.next == Next::List {
             self.position = self.follower.list(&self.position).await?;
             self.next = Next::Resume;
+            self.lists += 1;
         }
         let mut events = self.follower.watch(&self.position).await?;
         self.opened_at = Some(Instant::now());
@@ -166,11 +177,11 @@ impl<F: Follower> WatchTask<F> {
     clippy::disallowed_methods,
     reason = "nothing notifies a client when an unreachable server is back"
 )]
-async fn pause(failures: u32) {
+async fn pause((first, last): (Duration, Duration), failures: u32) {
     let Some(doublings) = failures.checked_sub(1) else {
         return;
     };
-    let longest = Backoff::new(PAUSE.0, PAUSE.1).pause_after(doublings);
+    let longest = Backoff::new(first, last).pause_after(doublings);
     let share = f64::from(Uuid::new_v4().as_bytes()[0]) / 255.0;
     tokio::time::sleep(longest.mul_f64(0.5 + share / 2.0)).await;
 }
@@ -301,6 +312,20 @@ pub(super) mod tests {
             let changes = changes_from(client, IDLE_TIMEOUT, 2).await;
             assert_eq!(changes, ["v 90", expected]);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lists_become_rare_while_every_watch_fails() {
+        let failure = json!({"type": "ERROR", "object": {"status": "Failure", "code": 500}});
+        let (client, received) = server(vec![list("100", &[]); 400], vec![failure; 400]);
+        let cache = Cache::<Volume>::new(Arc::new(Endpoint::new(client, "ns")), Scope::All);
+        let _ = timeout(Duration::from_secs(600), WatchTask::new(cache).run()).await;
+        let received = received.lock().unwrap();
+        let lists = received
+            .iter()
+            .filter(|query| !query.contains("watch=true"))
+            .count();
+        assert!((15..45).contains(&lists), "{lists}");
     }
 
     #[tokio::test]
