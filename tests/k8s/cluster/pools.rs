@@ -78,9 +78,12 @@ fn slow_a_pool_moves_while_the_fence_of_one_of_its_shares_waits() {
     let is_stuck = "for _ in 1 2 3; do sleep 1; ps -o stat= -C nfsd | grep -q D || exit; done";
     pair.wait_until("a request hangs", || first.ok(is_stuck).is_ok());
     let hasty = pair.cluster.controller.csi.within(Duration::from_secs(10));
-    hasty
-        .controller_unpublish(&fenced.id, "node0")
-        .expect_err("the fence has not waited");
+    let fence = || hasty.controller_unpublish(&fenced.id, "node0");
+    fence().expect_err("the fence has not waited");
+    // This agent has never exported the share.
+    pair.agents[0].stop().unwrap();
+    pair.agents[0].start().unwrap();
+    fence().expect_err("the new agent has not waited");
 
     pair.move_to("storage1");
     fenced.detach("node0");

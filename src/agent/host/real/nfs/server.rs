@@ -24,6 +24,7 @@ use super::unfinished::Unfinished;
 use super::upkeep::threads_for;
 use super::{CONTROL, LEASE_SECONDS, SHARES};
 use crate::agent::host::config::AgentConfig;
+use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::machine::HostEventSender;
 use crate::agent::host::nfs::{NfsAct, ObservedShares, SharedVolume};
@@ -161,12 +162,14 @@ impl KernelServer {
         self.shares.locked().expect(volumes);
     }
 
-    /// Unmounts all shares of a pool that is leaving this host. Clients must no longer be able to reach the pool's address. Returns whether
-    /// the pool had any shares.
-    pub fn let_go_of(&self, pool: &str) -> Result<bool, Failure> {
-        let shares = self.shares.locked().take_pool(pool);
+    /// Unmounts all shares of a pool that is leaving this host. Clients must no longer be able to reach the pool's address. Returns these
+    /// shares.
+    pub fn let_go_of(&self, pool: &str) -> Result<BTreeSet<Share>, Failure> {
+        // Some are mounted without being exported: an earlier agent has left them, or their fence still waits.
+        let mut shares = self.mounted_from(pool)?;
+        shares.extend(self.shares.locked().take_pool(pool));
         if shares.is_empty() {
-            return Ok(false);
+            return Ok(shares);
         }
         // This is a barrier: afterwards, all answers decided earlier have reached the kernel.
         self.answer(Vec::new());
@@ -179,7 +182,26 @@ impl KernelServer {
             self.release_files(share)?;
             self.unmount(share)?;
         }
-        Ok(true)
+        Ok(shares)
+    }
+
+    fn mounted_from(&self, pool: &str) -> Result<BTreeSet<Share>, SysError> {
+        let mut mounts = mount::mounts(&self.proc.join("self"))?;
+        mounts.retain(|mount| mount.fs_type == "zfs" && pool_of(&mount.source) == pool);
+        let names = mounts
+            .iter()
+            .filter_map(|mount| mount.path.strip_prefix(&self.root).ok()?.to_str());
+        Ok(names.filter_map(Share::parse_name).collect())
+    }
+
+    /// Ends the fences of these shares, whose pool has been exported. No request can reach it any more.
+    pub fn forget_fences(&self, shares: &BTreeSet<Share>) {
+        for share in shares {
+            let fence = self.unfinished.locked().remove(share);
+            if fence.is_some() {
+                self.shares.locked().remove(share);
+            }
+        }
     }
 
     /// Observes a volume's shares.

@@ -94,8 +94,8 @@ enum State {
     Unmounted(SharedVolume),
     /// An earlier agent exported it, and we know of no admission for it. Its Volume object may be unreadable, or lost with the store.
     Stale,
-    /// The share was withdrawn from its node. If this agent had exported it, it has the name of the pool.
-    Left(Option<String>),
+    /// The share was withdrawn from its node.
+    Left,
 }
 
 /// The shares that a volume's status records.
@@ -158,7 +158,7 @@ impl Shares {
         }
     }
 
-    /// Returns the mounted shares of a pool that is leaving this host. Exported ones are marked as awaited, because the pool may come back.
+    /// Returns the exported shares of a pool that is leaving this host. They are marked as awaited, because the pool may come back.
     pub(super) fn take_pool(&mut self, pool: &str) -> Vec<Share> {
         let mut taken = Vec::new();
         for (share, state) in self.volumes.values_mut().flatten() {
@@ -167,8 +167,6 @@ impl Shares {
             {
                 *state = State::Awaited;
                 self.used.remove(share);
-                taken.push(share.clone());
-            } else if matches!(state, State::Left(Some(of)) if of == pool) {
                 taken.push(share.clone());
             }
         }
@@ -221,7 +219,7 @@ impl Shares {
                     drop(seen.exported.insert(share.clone(), volume.clone()))
                 }
                 State::Stale | State::Unmounted(_) => drop(seen.stale.insert(share.clone())),
-                State::Left(_) => drop(seen.left.insert(share.clone())),
+                State::Left => drop(seen.left.insert(share.clone())),
             }
         }
         // Treat them as stale, so that they are removed like any other share without an admission.
@@ -260,14 +258,7 @@ impl Shares {
     /// Records that nobody may use the share any more.
     pub(crate) fn withdraw(&mut self, share: &Share) {
         self.late.remove(share);
-        let pool = match self.state_of(share) {
-            Some(State::Exported(volume) | State::Unmounted(volume)) => {
-                Some(pool_of(&volume.dataset).to_owned())
-            }
-            Some(State::Left(pool)) => pool.clone(),
-            _ => None,
-        };
-        self.set(share.clone(), State::Left(pool));
+        self.set(share.clone(), State::Left);
     }
 
     /// Whether no other node may use the volume.
@@ -277,7 +268,7 @@ impl Shares {
             .into_iter()
             .flatten()
             .filter(|(one, _)| *one != share);
-        others.all(|(_, state)| matches!(state, State::Stale | State::Left(_)))
+        others.all(|(_, state)| matches!(state, State::Stale | State::Left))
     }
 
     /// Forgets a share that has been unmounted.
@@ -300,7 +291,7 @@ impl Shares {
     /// Whether a node may have had open files or locks on this host, which it will reclaim when the server starts.
     pub(super) fn has_clients(&self) -> bool {
         let mut used = self.used.keys();
-        used.any(|share| !matches!(self.state_of(share), Some(State::Left(_))))
+        used.any(|share| self.state_of(share) != Some(&State::Left))
     }
 
     pub(crate) fn has_exported(&self) -> bool {
@@ -421,7 +412,7 @@ impl Shares {
                 };
                 Reply::Grant(volume.share.clone(), answer(Some(export)))
             }
-            Some(State::Exported(_) | State::Left(_)) | None => Reply::Other(answer(None)),
+            Some(State::Exported(_) | State::Left) | None => Reply::Other(answer(None)),
         }
     }
 

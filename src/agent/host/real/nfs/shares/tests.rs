@@ -202,19 +202,6 @@ fn the_nodes_of_a_pool_that_leaves_are_not_refused() {
 }
 
 #[test]
-fn a_share_whose_fence_still_waits_is_unmounted_with_its_pool_and_stays_refused() {
-    let (volume, share) = admitted("v");
-    let mut shares = begun(&[&volume], &[]);
-    shares.export(&exported(&share, NETWORK));
-    for _attempt in 0..2 {
-        shares.withdraw(&share);
-    }
-    assert_eq!(shares.take_pool("other"), []);
-    assert_eq!(shares.take_pool("tank"), std::slice::from_ref(&share));
-    assert_eq!(may_use(&shares, CLIENT, &share), Some(false));
-}
-
-#[test]
 fn the_server_waits_only_for_shares_that_nodes_have_at_the_addresses_of_this_host() {
     let ((own, share), (mut movable, _)) = (admitted("own"), admitted("movable"));
     movable.spec.pool = "movable".into();
