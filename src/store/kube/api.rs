@@ -153,6 +153,7 @@ pub(super) async fn watch<T: Clone + DeserializeOwned + Send + 'static>(
 ) -> Result<Events<T>, Error> {
     let target = format!("{target}watch=true&allowWatchBookmarks=true&resourceVersion={version}");
     let (info, mut request) = request(Method::GET, &target, None, None)?;
+    request.extensions_mut().insert(ForWatch);
     if detail == Detail::Metadata {
         let accepted = HeaderValue::from_static(METADATA);
         request.headers_mut().insert(ACCEPT, accepted);
@@ -166,6 +167,22 @@ pub(super) async fn watch<T: Clone + DeserializeOwned + Send + 'static>(
         event => event.map_err(|e| info.plain_error(&e)),
     })))
 }
+
+/// Whether the server accepts the selector of a watch. `target` is the path of a list with that selector.
+pub(super) async fn can_select(client: &Client, target: &str) -> Result<bool, Error> {
+    // With a name, the server looks at one object at most.
+    let target = format!("{target},metadata.name%3Dnone");
+    let (info, mut request) = request(Method::GET, &target, None, None)?;
+    request.extensions_mut().insert(ForWatch);
+    match exchange(client, &info, request).await {
+        Err(Error::Refused { code: 400, .. }) => Ok(false),
+        answer => answer.map(|_: IgnoredAny| true),
+    }
+}
+
+/// Marks a request that the client must not retry. A watch has its own retries, and must see whether the server is busy or away.
+#[derive(Clone)]
+pub(super) struct ForWatch;
 
 pub(super) fn is_watch(target: &Uri) -> bool {
     let query = target.query().unwrap_or_default();

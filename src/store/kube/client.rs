@@ -23,7 +23,7 @@ use rustls::pki_types::ServerName;
 use tower::retry::{Policy, RetryLayer};
 use tower::{BoxError, ServiceBuilder};
 
-use super::api::{is_watch, with_causes};
+use super::api::{ForWatch, is_watch, with_causes};
 use crate::store::Error;
 
 /// How long the server's machine may acknowledge nothing before we close a connection. A retry may pick an idle connection that is dead
@@ -108,7 +108,7 @@ fn build(config: Config, silence_limit: Duration) -> Result<Client, Error> {
     Ok(Client::new(service, config.default_namespace))
 }
 
-/// A watch has its own retries, and must see whether the server is busy or away.
+/// Retries all requests except those [`ForWatch`].
 #[derive(Clone)]
 struct ExceptWatches<P>(P);
 
@@ -124,9 +124,9 @@ impl<P: Policy<Request<Body>, Res, E>, Res, E> Policy<Request<Body>, Res, E> for
     }
 
     fn clone_request(&mut self, request: &Request<Body>) -> Option<Request<Body>> {
-        match is_watch(request.uri()) {
-            true => None,
-            false => self.0.clone_request(request),
+        match request.extensions().get() {
+            Some(ForWatch) => None,
+            None => self.0.clone_request(request),
         }
     }
 }
@@ -212,30 +212,26 @@ mod tests {
 
     #[tokio::test]
     async fn a_watch_lists_again_if_the_server_was_away_but_not_if_it_is_busy() {
-        let (server, client) = server_and_client().await;
-        let volumes = KubeObjects::<Volume>::new(&client, "ns");
-        let _watch = volumes.watch(None);
-        let list = json!({"metadata": {"resourceVersion": "7"}, "items": []});
-        for (is_watch, status) in [
-            (false, "200 OK"),
-            (true, "429 Too Many Requests"),
-            (true, "503 Service Unavailable"),
-            (false, "200 OK"),
-        ] {
-            let (mut connection, _) = timeout(PATIENCE, server.accept()).await.unwrap().unwrap();
-            let request = read_request(&mut connection).await;
-            assert_eq!(request.contains("watch=true"), is_watch, "{request}");
-            let body = if is_watch {
-                &json!("from a proxy")
-            } else {
-                &list
-            };
-            answer(
-                &mut connection,
-                &format!("{status}\r\nconnection: close"),
-                body,
-            )
-            .await;
+        // The watch of an agent begins by asking whether the server can select its objects.
+        for (host, start) in [(None, "watch=true"), (Some("storage0"), "%3Dnone")] {
+            let (server, client) = server_and_client().await;
+            let volumes = KubeObjects::<Volume>::new(&client, "ns");
+            let _watch = host.map_or_else(|| volumes.watch(None), |h| volumes.watch_of_host(h));
+            let list = json!({"metadata": {"resourceVersion": "7"}, "items": []});
+            let refusal = json!("from a proxy");
+            for (expected, status, body) in [
+                ("limit=", "200 OK", &list),
+                (start, "429 Too Many Requests", &refusal),
+                (start, "503 Service Unavailable", &refusal),
+                ("limit=", "200 OK", &list),
+            ] {
+                let (mut connection, _) =
+                    timeout(PATIENCE, server.accept()).await.unwrap().unwrap();
+                let request = read_request(&mut connection).await;
+                assert!(request.contains(expected), "{request}");
+                let head = format!("{status}\r\nconnection: close");
+                answer(&mut connection, &head, body).await;
+            }
         }
     }
 

@@ -137,8 +137,11 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
     }
 
     async fn list_of_pool(&self, guid: u64) -> Result<ObjectList<T>, Error> {
-        self.list_in(&self.endpoint.supported(&Scope::Pool(guid)).await?)
-            .await
+        match self.list_in(&Scope::Pool(guid)).await {
+            // The server cannot select them.
+            Err(Error::Refused { code: 400, .. }) => self.list().await,
+            listed => listed,
+        }
     }
 
     async fn cached(&self) -> Result<Vec<Arc<T>>, Error> {
@@ -373,19 +376,6 @@ impl<T: Resource> Endpoint<T> {
         None
     }
 
-    /// This scope if the server can select it, and otherwise all objects.
-    async fn supported(&self, scope: &Scope) -> Result<Scope, Error> {
-        if matches!(scope, Scope::All | Scope::Named(_)) {
-            return Ok(scope.clone());
-        }
-        // With a name, the server looks at one object at most.
-        let target = format!("{}?{},metadata.name%3Dnone", self.path, scope.selector());
-        match self.send(Method::GET, &target, None, None).await {
-            Err(Error::Refused { code: 400, .. }) => Ok(Scope::All),
-            answer => answer.map(|_: IgnoredAny| scope.clone()),
-        }
-    }
-
     /// Lists objects, with the version of the list.
     pub(super) async fn list_items(
         &self,
@@ -410,9 +400,14 @@ impl<T: Resource> Endpoint<T> {
         }
     }
 
-    /// Watches objects for changes after `version`.
+    /// Watches objects for changes after `version`: those of this scope if the server can select them, and otherwise all.
     pub(super) async fn watch(&self, scope: &Scope, version: &str) -> Result<Events<Value>, Error> {
-        let target = format!("{}?{}&", self.path, self.supported(scope).await?.selector());
+        let mut target = format!("{}?{}", self.path, scope.selector());
+        let is_always_selectable = matches!(scope, Scope::All | Scope::Named(_));
+        if !is_always_selectable && !api::can_select(&self.client, &target).await? {
+            target = format!("{}?", self.path);
+        }
+        target.push('&');
         api::watch(&self.client, &target, version, api::Detail::Whole).await
     }
 

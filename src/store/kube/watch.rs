@@ -88,17 +88,13 @@ impl<F: Follower> WatchTask<F> {
     pub(super) async fn run(&mut self) {
         let mut failures = 0_u32;
         loop {
-            let begin = Instant::now();
             let outcome = self.run_once().await;
-            if begin.elapsed() > PAUSE.1 {
-                failures = 0;
-            }
             let has_lasted = self
                 .opened_at
                 .take()
                 .is_some_and(|at| at.elapsed() > PAUSE.1);
             if has_lasted {
-                self.lists = 0;
+                (failures, self.lists) = (0, 0);
             } else if !matches!(outcome, Err(Error::Refused { code: 400..500, .. })) {
                 // The server was away, and etcd may have been restored. If that has passed our version, a watch would resume as if nothing
                 // had been undone.
@@ -326,6 +322,28 @@ pub(super) mod tests {
             .filter(|query| !query.contains("watch=true"))
             .count();
         assert!((15..45).contains(&lists), "{lists}");
+    }
+
+    /// An overloaded server queues a request before it refuses it.
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_refusal_is_followed_by_a_pause() {
+        const QUEUED: Duration = Duration::from_secs(6);
+        let times = Arc::new(Mutex::new(Vec::new()));
+        let received = times.clone();
+        let service = tower::service_fn(move |_: Request<kube::client::Body>| {
+            received.lock().unwrap().push(Instant::now());
+            async {
+                let _ = timeout(QUEUED, std::future::pending::<()>()).await;
+                Response::builder().status(BUSY).body(Body::empty())
+            }
+        });
+        let endpoint = Endpoint::new(Client::new(service, "ns"), "ns");
+        let cache = Cache::<Volume>::new(Arc::new(endpoint), Scope::All);
+        let _ = timeout(Duration::from_secs(120), WatchTask::new(cache).run()).await;
+        let [.., before, last] = times.lock().unwrap()[..] else {
+            panic!("it was not retried");
+        };
+        assert!(last - before >= QUEUED + PAUSE.1 / 2, "{:?}", last - before);
     }
 
     #[tokio::test]
