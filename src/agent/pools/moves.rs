@@ -99,8 +99,15 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Fails if a node uses one of the pool's volumes in a way that cannot follow the pool to another host.
     fn check_nodes(&self, pool: &str, guid: u64) -> Result<(), Failure> {
         let listed = self.runtime.block_on(self.store.volumes().list());
-        let volumes = listed.map_err(Failure::kernel)?.objects;
-        for volume in volumes.iter().filter(|v| self.is_in_pool(v, pool, guid)) {
+        let listed = listed.map_err(Failure::kernel)?;
+        if !listed.unreadable.is_empty() {
+            self.check_readable(pool, guid)?;
+        }
+        for volume in listed
+            .objects
+            .iter()
+            .filter(|v| self.is_in_pool(v, pool, guid))
+        {
             let name = &volume.metadata.name;
             let busy = |why: &str| {
                 Err(Failure::transient(
@@ -121,6 +128,23 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             }
         }
         Ok(())
+    }
+
+    /// Fails if a volume that may be in the pool cannot be read. Its export has stayed on this host, but nobody could build it again.
+    fn check_readable(&self, pool: &str, guid: u64) -> Result<(), Failure> {
+        let listed = self
+            .runtime
+            .block_on(self.store.volumes().list_of_pool(guid));
+        match listed.map_err(Failure::kernel)?.unreadable.first() {
+            None => Ok(()),
+            Some(name) => Err(Failure::transient(
+                reason::BUSY,
+                format!(
+                    "pool {pool} stays here: volume {name} cannot be read, so its pods could not follow: run the version of zvolt that \
+                     wrote it, or correct the object"
+                ),
+            )),
+        }
     }
 
     /// Serves a pool. All exports are built and linked before anything answers at the pool's address.

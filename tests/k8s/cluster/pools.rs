@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use zvolt::store::conformance::unreadable_status;
 use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
 use zvolt_lab::chart::NAMESPACE;
@@ -56,6 +57,48 @@ fn a_pool_moves_there_and_back_while_pods_write() {
     }
 }
 
+/// Starts a move to storage1. The export of the pool fails, after all exports of its volumes are gone.
+fn fail_a_move(pair: &Pair) {
+    let first = pair.agents[0].vm();
+    let own = format!("zfs create -o mountpoint=/run/own {POOL}/own");
+    first.ok(&own).unwrap();
+    let user = "cd /run/own && touch used && while [ -e used ]; do sleep 1; done";
+    let user = first.spawn(user).unwrap();
+    pair.try_move_to("storage1", 1).unwrap_err();
+    pair.wait_until("the move is given up", || has_event("given up"));
+    first.ok("rm /run/own/used").unwrap();
+    user.wait().unwrap();
+}
+
+/// The next host could not export that volume, so its pods would fail.
+#[test]
+fn slow_a_pool_stays_while_one_of_its_volumes_cannot_be_read() {
+    let pair = Pair::new(|agent| agent);
+    let (volume, writer) = pair.write_to("pvc-odd", SHARED);
+    let target = driver_objects(&format!("volumes/{}/status", volume.id));
+    let set_status = |status: Value| {
+        let patch = serde_json::json!({ "status": status });
+        block_on(async { Api::new().await.send("PATCH", &target, &patch).await });
+    };
+    writer.wait_for_progress().unwrap();
+    pair.agents[0].stop().unwrap();
+    set_status(unreadable_status());
+    pair.agents[0].start().unwrap();
+    pair.try_move_to("storage1", 1).unwrap_err();
+    let is_refused = || has_event(&format!("volume {} cannot be read", volume.id));
+    pair.wait_until("the move ends", || {
+        is_refused() || pool_object()["status"]["node"] == "storage1"
+    });
+    writer.wait_for_progress().unwrap();
+    assert!(is_refused(), "{}", pair.logs());
+
+    set_status(serde_json::json!({"filesystemUUID": null}));
+    pair.wait_for_host("storage1");
+    writer.finish_and_check(lab()).unwrap();
+    volume.unmount_and_detach("node0");
+    volume.delete();
+}
+
 /// The fence waits, because its node also has a request that hangs in another pool.
 #[test]
 fn slow_a_pool_moves_while_the_fence_of_one_of_its_shares_waits() {
@@ -85,9 +128,15 @@ fn slow_a_pool_moves_while_the_fence_of_one_of_its_shares_waits() {
     pair.agents[0].start().unwrap();
     fence().expect_err("the new agent has not waited");
 
+    fail_a_move(&pair);
+    pair.move_to("storage0");
     pair.move_to("storage1");
     fenced.detach("node0");
     fenced_writer.wait_for_failure().unwrap();
+    // The export has ended the fence, although the request still hangs.
+    pair.move_to("storage0");
+    fenced.attach("node1").unwrap();
+    fenced.detach("node1");
 
     hung.resume();
     stuck_writer.finish_and_check(lab()).unwrap();
@@ -160,16 +209,8 @@ fn slow_a_move_that_fails_and_a_pool_that_is_suspended_cost_the_pods_nothing() {
     };
     wait_for_progress();
 
-    // The export of the pool fails, after all exports of its volumes are gone.
-    let own = format!("zfs create -o mountpoint=/run/own {POOL}/own");
-    first.ok(&own).unwrap();
-    let user = "cd /run/own && touch used && while [ -e used ]; do sleep 1; done";
-    let user = first.spawn(user).unwrap();
-    pair.try_move_to("storage1", 1).unwrap_err();
-    pair.wait_until("the move is given up", || has_event("given up"));
+    fail_a_move(&pair);
     wait_for_progress();
-    first.ok("rm /run/own/used").unwrap();
-    user.wait().unwrap();
 
     // A report of the other host that the disks contradict changes nothing.
     pair.agents[1].stop().unwrap();

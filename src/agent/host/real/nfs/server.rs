@@ -84,6 +84,8 @@ pub struct KernelServer {
     /// For each share that the kernel refuses and that is not yet removed, the work that its fence still waits for.
     pub(super) unfinished: Mutex<BTreeMap<Share, Arc<Mutex<Unfinished>>>>,
     pub(super) request_counters: Mutex<RequestCounters>,
+    /// For each pool that has tried to leave, the shares that were unmounted although their fences still wait.
+    unmounted_fences: Mutex<BTreeMap<String, BTreeSet<Share>>>,
     pub(super) attached: OnceLock<NfsdHandle>,
     /// Held while the server is being started.
     starting: Mutex<()>,
@@ -116,6 +118,7 @@ impl KernelServer {
             events,
             unfinished: Mutex::default(),
             request_counters: Mutex::default(),
+            unmounted_fences: Mutex::default(),
             attached: OnceLock::new(),
             starting: Mutex::default(),
             released: Mutex::default(),
@@ -162,15 +165,22 @@ impl KernelServer {
         self.shares.locked().expect(volumes);
     }
 
-    /// Unmounts all shares of a pool that is leaving this host. Clients must no longer be able to reach the pool's address. Returns these
-    /// shares.
-    pub fn let_go_of(&self, pool: &str) -> Result<BTreeSet<Share>, Failure> {
+    /// Unmounts all shares of a pool that is leaving this host. Clients must no longer be able to reach the pool's address. Returns whether
+    /// the pool had any shares.
+    pub fn let_go_of(&self, pool: &str) -> Result<bool, Failure> {
         // Some are mounted without being exported: an earlier agent has left them, or their fence still waits.
         let mut shares = self.mounted_from(pool)?;
         shares.extend(self.shares.locked().take_pool(pool));
         if shares.is_empty() {
-            return Ok(shares);
+            return Ok(false);
         }
+        let mut fenced = shares.clone();
+        fenced.retain(|share| self.unfinished.locked().contains_key(share));
+        self.unmounted_fences
+            .locked()
+            .entry(pool.to_owned())
+            .or_default()
+            .extend(fenced);
         // This is a barrier: afterwards, all answers decided earlier have reached the kernel.
         self.answer(Vec::new());
         // Flush the caches and wait for running requests before closing the files, so that no request reopens one. Ignore a timeout,
@@ -182,7 +192,7 @@ impl KernelServer {
             self.release_files(share)?;
             self.unmount(share)?;
         }
-        Ok(shares)
+        Ok(true)
     }
 
     fn mounted_from(&self, pool: &str) -> Result<BTreeSet<Share>, SysError> {
@@ -194,9 +204,10 @@ impl KernelServer {
         Ok(names.filter_map(Share::parse_name).collect())
     }
 
-    /// Ends the fences of these shares, whose pool has been exported. No request can reach it any more.
-    pub fn forget_fences(&self, shares: &BTreeSet<Share>) {
-        for share in shares {
+    /// Ends the fences in a pool that has been exported. No request can reach it any more.
+    pub fn forget_fences(&self, pool: &str) {
+        let shares = self.unmounted_fences.locked().remove(pool);
+        for share in shares.iter().flatten() {
             let fence = self.unfinished.locked().remove(share);
             if fence.is_some() {
                 self.shares.locked().remove(share);

@@ -96,13 +96,13 @@ impl PoolHost for KernelHost {
     fn export_pool(&self, name: &str, deadline: Instant) -> Result<(), Failure> {
         // Finish our own pending writes first, because they would keep the pool busy.
         self.ended_admissions.flush(Some(name), deadline);
-        let shares = self.nfs.let_go_of(name)?;
+        let had_shares = self.nfs.let_go_of(name)?;
         let zfs = self.zfs.with_deadline(deadline);
         let end = deadline.min(Instant::now() + REQUEST_LIMIT);
         loop {
             match zfs.export(name) {
                 // A running NFS request keeps its dataset mounted, and not every kernel reports when the request ends. So retry.
-                Err(zfs::Error::Busy { .. }) if !shares.is_empty() && Instant::now() < end => {
+                Err(zfs::Error::Busy { .. }) if had_shares && Instant::now() < end => {
                     std::thread::park_timeout(PAUSE);
                     self.nfs.release_datasets()?;
                 }
@@ -110,7 +110,7 @@ impl PoolHost for KernelHost {
                 Ok(()) => break,
             }
         }
-        self.nfs.forget_fences(&shares);
+        self.nfs.forget_fences(name);
         self.ended_admissions.abandon(name);
         Ok(())
     }
