@@ -130,7 +130,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok(())
     }
 
-    /// Fails if a volume that may be in the pool cannot be read. Its export has stayed on this host, but nobody could build it again.
+    /// Fails if a volume of the pool cannot be read. Its export has stayed on this host, but nobody could build it again.
     fn check_readable(&self, pool: &str, guid: u64) -> Result<(), Failure> {
         let listed = self
             .runtime

@@ -69,20 +69,6 @@ impl<T: Resource> KubeObjects<T> {
         watch
     }
 
-    async fn list_in(&self, scope: &Scope) -> Result<ObjectList<T>, Error> {
-        let (mut objects, mut unreadable) = (Vec::new(), Vec::new());
-        for (name, item) in self.endpoint.list_items(scope).await?.0 {
-            match item.parsed {
-                Ok(object) => objects.push(Arc::unwrap_or_clone(object)),
-                Err(_) => unreadable.push(name),
-            }
-        }
-        Ok(ObjectList {
-            objects,
-            unreadable,
-        })
-    }
-
     fn fill(&self, cache: Arc<Cache<T>>, until: impl Future<Output = ()> + Send + 'static) {
         let mut closed = self.open.subscribe();
         self.runtime.spawn(async move {
@@ -133,15 +119,22 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
     }
 
     async fn list(&self) -> Result<ObjectList<T>, Error> {
-        self.list_in(&Scope::All).await
+        Ok(list_of(self.endpoint.list_items(&Scope::All).await?.0))
     }
 
     async fn list_of_pool(&self, guid: u64) -> Result<ObjectList<T>, Error> {
-        match self.list_in(&Scope::Pool(guid)).await {
+        let (mut items, _) = match self.endpoint.list_items(&Scope::Pool(guid)).await {
             // The server cannot select them.
-            Err(Error::Refused { code: 400, .. }) => self.list().await,
-            listed => listed,
-        }
+            Err(Error::Refused { code: 400, .. }) => self.endpoint.list_items(&Scope::All).await?,
+            listed => listed?,
+        };
+        // The caller could not tell the pool of an unreadable object.
+        items.retain(|_, item| {
+            let unreadable = item.parsed.as_ref().err();
+            let pool = unreadable.and_then(|object| object["status"]["poolGUID"].as_str());
+            pool.is_none_or(|pool| pool.parse() == Ok(guid))
+        });
+        Ok(list_of(items))
     }
 
     async fn cached(&self) -> Result<Vec<Arc<T>>, Error> {
@@ -257,6 +250,20 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
         let found = self.get(name).await?;
         let watch = self.watch_one(name, found.as_ref());
         Ok((found, watch))
+    }
+}
+
+fn list_of<T: Clone>(items: BTreeMap<String, Item<T>>) -> ObjectList<T> {
+    let (mut objects, mut unreadable) = (Vec::new(), Vec::new());
+    for (name, item) in items {
+        match item.parsed {
+            Ok(object) => objects.push(Arc::unwrap_or_clone(object)),
+            Err(_) => unreadable.push(name),
+        }
+    }
+    ObjectList {
+        objects,
+        unreadable,
     }
 }
 
@@ -448,12 +455,36 @@ impl<T: Resource> Endpoint<T> {
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+    use std::future::ready;
 
     use http::{Request, Response};
 
+    use super::super::watch::tests::{list, object};
     use super::*;
-    use crate::model::volume::MAPPED_INITIATORS;
-    use crate::store::conformance::{initiator, volume};
+    use crate::model::volume::{MAPPED_INITIATORS, Volume};
+    use crate::store::conformance::{initiator, unreadable_status, volume};
+
+    /// As with Kubernetes 1.30. An unreadable Volume keeps its pool from moving.
+    #[tokio::test]
+    async fn a_list_of_a_pool_has_no_unreadable_volume_of_another_even_if_the_server_cannot_select()
+    {
+        let items = [("here", "7"), ("there", "8")].map(|(name, guid)| {
+            let mut odd = object(name, name, "1");
+            odd["status"] = unreadable_status();
+            odd["status"]["poolGUID"] = guid.into();
+            odd
+        });
+        let service = tower::service_fn(move |request: Request<kube::client::Body>| {
+            let (code, body) = match request.uri().to_string().contains("fieldSelector") {
+                true => (400, json!({"status": "Failure", "code": 400})),
+                false => (200, list("1", &items)),
+            };
+            let body = axum::body::Body::from(body.to_string());
+            ready(Response::builder().status(code).body(body))
+        });
+        let volumes = KubeObjects::<Volume>::new(&Client::new(service, "ns"), "ns");
+        assert_eq!(volumes.list_of_pool(7).await.unwrap().unreadable, ["here"]);
+    }
 
     /// An older controller must not drop what a newer agent has written.
     #[tokio::test]
