@@ -85,7 +85,7 @@ fn closed_a_share_refuses_another_machine_and_waits_for_a_new_address_of_its_nod
         .ok(&format!("sleep 2; ! {}", has_entry("")))
         .unwrap();
     fleet.node0.start().unwrap();
-    writer.finish_and_check(lab()).unwrap();
+    let written = writer.finish().unwrap();
     storage.ok(&has_entry("")).unwrap();
 
     let driver = fleet.node0.csi().unwrap();
@@ -94,6 +94,7 @@ fn closed_a_share_refuses_another_machine_and_waits_for_a_new_address_of_its_nod
     node.ok(&format!("ip address del {address}/24 dev lan0"))
         .unwrap();
     A_MINUTE.until_ok(storage, &format!("! {}", has_entry("")));
+    written.check_in_pool(lab(), &volume.id).unwrap();
     volume.detach("node0").unwrap();
     volume.delete();
     fleet.assert_clean();

@@ -106,10 +106,11 @@ fn rule_04_a_stopped_server_keeps_no_node_from_being_fenced_and_comes_back_with_
 
     storage.ok(&format!("echo 0 > {SERVER}/threads")).unwrap();
     fenced.detach("node1").unwrap();
-    writer.finish_and_check(lab()).unwrap();
+    let written = writer.finish().unwrap();
     storage
         .ok(&format!("grep {address} /proc/net/rpc/nfsd.fh/content"))
         .unwrap();
+    written.check_in_pool(lab(), &volume.id).unwrap();
     fenced.assert_takes_no_write("node1");
     assert_lock_was_kept(&volume);
 

@@ -20,7 +20,8 @@ impl Written {
         self.compare(count_records(vm, target)?)
     }
 
-    /// The same for a volume that stays mounted. The machine that has its dataset mounts a snapshot of it.
+    /// The same for a volume that stays mounted. The machine that has its dataset mounts a snapshot of it. For that, `zfs` runs
+    /// `exportfs`, which empties the caches of the NFS server.
     pub fn check_in_pool(&self, lab: &Lab, handle: &str) -> Result<()> {
         // The dataset that a volume has moved away from keeps its name if it becomes the replica.
         let find = format!(
