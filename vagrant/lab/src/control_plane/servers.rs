@@ -128,6 +128,8 @@ impl Servers {
         }
         let copied = Command::new("cp").arg("-a").args([from, to]).status()?;
         ensure!(copied.success(), "the data of etcd could not be copied");
+        // No real restore is faster. Without this pause, a client on a busy machine may not notice that the server was away.
+        thread::sleep(Duration::from_secs(3));
         self.start()
     }
 
