@@ -9,6 +9,7 @@ use std::time::Instant;
 use http::Method;
 use kube::Client;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::watch::Sender;
@@ -396,8 +397,14 @@ impl<T: Resource> Endpoint<T> {
                 self.path,
                 scope.selector()
             );
-            let page: Page<Value> = self.send(Method::GET, &target, None, None).await?;
-            for item in page.items {
+            // As `Value`s, a whole page would take ten times the memory of its text, and the process would keep that.
+            let page: Page<Box<RawValue>> = self.send(Method::GET, &target, None, None).await?;
+            for text in page.items {
+                let item: Value = serde_json::from_str(text.get()).map_err(|e| Error::Failed {
+                    verb: Method::GET.to_string(),
+                    path: self.path.clone(),
+                    problem: e.to_string(),
+                })?;
                 all.insert(name_of(&item).to_owned(), self.item_of(&item));
             }
             next = page.metadata.r#continue;
