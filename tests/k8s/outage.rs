@@ -150,12 +150,20 @@ async fn outage_api_server_dies_behind_a_load_balancer() {
         balancer.connections() <= others + 1
     });
 
-    balancer.silence_connections();
+    // The watch of a whole kind has a connection that others could share.
+    let mut all = store.volumes().watch(None);
+    next(&mut all).await;
     write_state(&direct, "v", 2).await;
+    states_until(&mut all, "v", 2).await;
+    states_until(&mut watches[0], "v", 2).await;
+
+    balancer.silence_connections();
+    write_state(&direct, "v", 3).await;
     let early = tokio::time::timeout(Duration::from_secs(25), watches[0].next()).await;
     assert!(early.is_err(), "the connection is not silent: {early:?}");
     // Without pings, this would take 150 s.
-    states_until(&mut watches[0], "v", 2).await;
+    states_until(&mut watches[0], "v", 3).await;
+    states_until(&mut all, "v", 3).await;
 
     let mut audited = plane().audited("store").unwrap();
     audited.retain(|event| event["verb"] == "watch" && event["objectRef"]["namespace"] == "hung");

@@ -261,7 +261,6 @@ impl<S: Store, H: Host> Agent<S, H> {
             ..reconciler
         });
         let parallel = self.config.parallel.max(1);
-        let storage_node = reconciler.storage_node_name();
         identify_store(&reconciler).await;
         let _access_tasks = access::start(&reconciler, self.key_server, self.pools.subscribe())?;
         let start_copies = match self.prepare_copies {
@@ -270,7 +269,6 @@ impl<S: Store, H: Host> Agent<S, H> {
         };
         let names = self.config.pool_addresses.keys().cloned();
         let movable = MovablePools::new(names, self.config.take_over);
-        let watched = movable.is_empty().then_some(storage_node.as_str());
         let node = &self.config.node_name;
         let mut agent = AgentLoop {
             volumes: Queue::new(
@@ -284,7 +282,7 @@ impl<S: Store, H: Host> Agent<S, H> {
                 parallel,
             ),
             imports: Queue::new(&reconciler, self.store.imports().watch(None), parallel),
-            storage_node_watch: self.store.storage_nodes().watch(watched),
+            storage_node_watch: self.store.storage_nodes().watch(None),
             pool_watch: self.store.pools().watch(None),
             movable,
             background: JoinSet::new(),

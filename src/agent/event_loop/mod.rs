@@ -59,7 +59,7 @@ struct AgentLoop<S, H> {
     volumes: Queue<Volume, S, H>,
     snapshots: Queue<Snapshot, S, H>,
     imports: Queue<VolumeImport, S, H>,
-    /// Watches this host's StorageNode. If any pool is movable, it also watches those of the other hosts.
+    /// Watches the StorageNodes. Those of other hosts matter only for movable pools.
     storage_node_watch: Watch<StorageNode>,
     /// Watches the Pool objects, which say which host should serve each pool.
     pool_watch: Watch<Pool>,

@@ -28,6 +28,9 @@ pub(super) const WRITE: &str = "fieldManager=zvolt&fieldValidation=Strict";
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 
+/// When the server ends a watch. Its own choice would be random, and would separate the watches that share a connection.
+const WATCH_SECONDS: u32 = 1800;
+
 /// Number of objects in one page of a list. A whole page is in memory at once.
 pub(super) const PAGE: usize = 200;
 
@@ -143,15 +146,16 @@ pub(super) async fn send_about<T: Resource, R: DeserializeOwned>(
 /// The events of a watch. An error that the server sends as an event is an `Err`.
 pub(super) type Events<T> = Pin<Box<dyn Stream<Item = Result<WatchEvent<T>, Error>> + Send>>;
 
-/// Watches a list for changes after `version`. `target` is its path with the beginning of a query. The server ends the watch after
-/// some time, usually half an hour or more.
+/// Watches a list for changes after `version`. `target` is its path with the beginning of a query.
 pub(super) async fn watch<T: Clone + DeserializeOwned + Send + 'static>(
     client: &Client,
     target: &str,
     version: &str,
     detail: Detail,
 ) -> Result<Events<T>, Error> {
-    let target = format!("{target}watch=true&allowWatchBookmarks=true&resourceVersion={version}");
+    let target = format!(
+        "{target}watch=true&allowWatchBookmarks=true&timeoutSeconds={WATCH_SECONDS}&resourceVersion={version}"
+    );
     let (info, mut request) = request(Method::GET, &target, None, None)?;
     request.extensions_mut().insert(ForWatch);
     if detail == Detail::Metadata {
@@ -187,6 +191,11 @@ pub(super) struct ForWatch;
 pub(super) fn is_watch(target: &Uri) -> bool {
     let query = target.query().unwrap_or_default();
     query.split('&').any(|parameter| parameter == "watch=true")
+}
+
+pub(super) fn selects_by_name(target: &Uri) -> bool {
+    let query = target.query().unwrap_or_default();
+    query.starts_with("fieldSelector=metadata.name%3D")
 }
 
 fn request(

@@ -13,7 +13,7 @@ use std::time::Duration;
 use http::Request;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client as HttpClient;
-use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use kube::client::retry::RetryPolicy;
 use kube::client::{Body, ConfigExt as _};
@@ -21,9 +21,10 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use rustls::pki_types::ServerName;
 use tower::retry::{Policy, RetryLayer};
-use tower::{BoxError, ServiceBuilder};
+use tower::timeout::Timeout;
+use tower::{BoxError, ServiceBuilder, ServiceExt as _};
 
-use super::api::{ForWatch, is_watch, with_causes};
+use super::api::{ANSWER_TIMEOUT, ForWatch, is_watch, selects_by_name, with_causes};
 use crate::store::Error;
 
 /// How long the server's machine may acknowledge nothing before we close a connection. A retry may pick an idle connection that is dead
@@ -31,9 +32,14 @@ use crate::store::Error;
 pub(crate) const SILENCE_LIMIT: Duration = Duration::from_secs(12);
 /// The time for a new connection. If the server's name has several addresses, each gets an equal part of it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same with the TLS handshake. hyper goes on with that in the background if its request has got another connection.
+const HANDSHAKE_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_add(ANSWER_TIMEOUT);
 /// After how much silence a watch pings the server, and how long the answer may take. kubelet has the same times.
 const PING_AFTER: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
+/// Watches that begin within this time of each other share a connection, and so its pings. A later one gets a new connection, with which
+/// it can leave a stuck server behind a load balancer.
+const SHARING_TIME: Duration = Duration::from_secs(1);
 
 /// A client for the cluster that [`read_config`] finds. Does not contact the API server.
 pub(super) async fn new_client(kubeconfig: Option<&Path>) -> Result<Client, Error> {
@@ -82,29 +88,49 @@ fn build(config: Config, silence_limit: Duration) -> Result<Client, Error> {
         }
         builder.enable_http1()
     };
-    let requests =
-        HttpClient::builder(TokioExecutor::new()).build(connector().wrap_connector(tcp.clone()));
-    let watches = HttpClient::builder(TokioExecutor::new())
-        // Each watch gets its own connection. By default, the server allows 100 streams on one, and hyper would queue the rest.
-        .pool_max_idle_per_host(0)
-        .timer(TokioTimer::new())
-        .http2_keep_alive_interval(PING_AFTER)
-        .http2_keep_alive_timeout(PING_TIMEOUT)
-        // Without a pool, hyper takes a connection with one stream for idle.
-        .http2_keep_alive_while_idle(true)
-        .build(connector().enable_http2().wrap_connector(tcp));
+    let limited = |connector| Timeout::new(connector, HANDSHAKE_TIMEOUT).map_future(Box::pin);
+    let requests = HttpClient::builder(TokioExecutor::new())
+        .build(limited(connector().wrap_connector(tcp.clone())));
+    let pinging = |pooled_connections| {
+        HttpClient::builder(TokioExecutor::new())
+            .pool_max_idle_per_host(pooled_connections)
+            .pool_idle_timeout(SHARING_TIME)
+            .timer(TokioTimer::new())
+            .http2_keep_alive_interval(PING_AFTER)
+            .http2_keep_alive_timeout(PING_TIMEOUT)
+            // Outside a pool, hyper takes a connection with one stream for idle.
+            .http2_keep_alive_while_idle(true)
+            .build(limited(
+                connector().enable_http2().wrap_connector(tcp.clone()),
+            ))
+    };
+    // Each CSI call watches its object by name, on its own connection. By default, the server allows 100 streams on one, and hyper would
+    // queue the rest.
+    let (list_watches, object_watches) = (pinging(1), pinging(0));
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .layer(RetryLayer::new(ExceptWatches(RetryPolicy::server_retry())))
         .option_layer(config.auth_layer().map_err(no_client)?)
         .layer(config.extra_headers_layer().map_err(no_client)?)
         .map_err(BoxError::from)
-        .service_fn(
-            move |request: Request<Body>| match is_watch(request.uri()) {
-                true => watches.request(request),
-                false => requests.request(request),
-            },
-        );
+        .service_fn(move |mut request: Request<Body>| {
+            let (client, shared) = match is_watch(request.uri()) {
+                true if selects_by_name(request.uri()) => (&object_watches, None),
+                true => (&list_watches, Some(capture_connection(&mut request))),
+                false => (&requests, None),
+            };
+            let answer = client.request(request);
+            async move {
+                let answer = answer.await?;
+                // Retries follow each other so closely that they would stay with the server that refuses them.
+                if let Some(shared) = shared.filter(|_| !answer.status().is_success())
+                    && let Some(connection) = &*shared.connection_metadata()
+                {
+                    connection.poison();
+                }
+                Ok::<_, BoxError>(answer)
+            }
+        });
     Ok(Client::new(service, config.default_namespace))
 }
 
@@ -233,6 +259,42 @@ mod tests {
                 answer(&mut connection, &head, body).await;
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_refused_watch_is_retried_on_a_new_connection() {
+        let (server, client) = server_and_client().await;
+        let volumes = KubeObjects::<Volume>::new(&client, "ns");
+        let _watch = volumes.watch(None);
+        let list = json!({"metadata": {"resourceVersion": "7"}, "items": []});
+        let (refusal, mut open) = (json!("from a proxy"), Vec::new());
+        for (expected, status, body) in [
+            ("limit=", "200 OK", &list),
+            ("watch=true", "429 Too Many Requests", &refusal),
+            ("watch=true", "429 Too Many Requests", &refusal),
+        ] {
+            let accepted = timeout(PATIENCE, server.accept()).await;
+            let (mut connection, _) = accepted.expect("a new connection").unwrap();
+            assert!(read_request(&mut connection).await.contains(expected));
+            answer(&mut connection, status, body).await;
+            open.push(connection);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_handshake_ends_even_if_no_timeout_of_a_request_covers_it() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", server.local_addr().unwrap());
+        let mut config = Config::new(url.parse().unwrap());
+        config.root_cert = Some(Vec::new());
+        let client = build(config, SHORT_LIMIT).unwrap();
+        let request = Request::get("/?watch=true").body(Body::empty()).unwrap();
+        let sent = tokio::spawn(async move { client.send(request).await.is_ok() });
+        let (mut frozen, _) = server.accept().await.unwrap();
+        frozen.read_u8().await.unwrap();
+        tokio::time::pause();
+        let ended = timeout(Duration::from_secs(60), sent).await;
+        assert!(!ended.expect("the end of the handshake").unwrap());
     }
 
     #[tokio::test]

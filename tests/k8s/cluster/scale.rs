@@ -143,6 +143,15 @@ fn a_thousand_volumes_cost_no_requests_and_little_memory() {
         thread::sleep(Duration::from_secs(5));
         accept(ticks() - before, |spent| *spent < 10)
     });
+    // An idle pool is reported more and more rarely, in the end every eight minutes. The minute begins just after a report.
+    let zfs_time = || {
+        let command =
+            "cat $(grep -lx libzfs /proc/$(pgrep -x zvolt)/task/*/comm | sed s/comm$/schedstat/)";
+        cluster.agent.vm().ok(command).unwrap()
+    };
+    let earlier = zfs_time();
+    Wait::seconds(500).until("the agent has reported its pool", || zfs_time() != earlier);
+    thread::sleep(Duration::from_secs(5));
     let measure = || {
         (
             Usage::of_local(controller.pid()),
