@@ -107,7 +107,7 @@ fn planted_faults_are_found() {
         (Planted::LoginInUseRevoked, &["rule 17"]),
         (Planted::AdmittedBeforeFence, &["rule 4"]),
         (Planted::CacheLostInSilence, &["rule 14"]),
-        (Planted::ArrivalRepeated, &["lost write"]),
+        (Planted::ArrivalRepeated, &["lost write", "rule 16"]),
     ] {
         let find = |seed| {
             let violation = run(seed, Some(fault))
