@@ -24,6 +24,10 @@ const MIB: u64 = 1 << 20;
 const MEMORY_LIMIT: u64 = 64 * MIB;
 /// How long idle processes are observed.
 const IDLE: Duration = Duration::from_secs(60);
+/// The limit of CPU time in that minute.
+const CPU_LIMIT: Duration = Duration::from_millis(100);
+/// The unit of times in /proc, see proc_pid_stat(5).
+const TICK: Duration = Duration::from_millis(10);
 
 /// Calls `act` with each number below [`MANY`], [`PARALLEL_CALLS`] at a time.
 fn for_all(act: impl Fn(usize) + Sync) {
@@ -64,40 +68,45 @@ fn count_listed(csi: &Csi) -> usize {
     }
 }
 
-/// What a process uses, by /proc.
+/// What a process uses.
 #[derive(Debug)]
 struct Usage {
     /// Bytes of resident memory.
     resident: u64,
-    /// Clock ticks of CPU time, see proc_pid_stat(5).
-    ticks: u64,
+    cpu: Duration,
 }
 
 impl Usage {
-    fn parse(status: &str, stat: &str) -> Self {
+    fn new(status: &str, cpu: Duration) -> Self {
         let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kib: u64 = kib.unwrap().trim().trim_end_matches(" kB").parse().unwrap();
-        // The process name, which may contain anything, ends with the last parenthesis. The third field follows it.
-        let (_, fields) = stat.rsplit_once(") ").unwrap();
-        let fields: Vec<&str> = fields.split(' ').collect();
-        let number = |at: usize| fields[at - 3].parse::<u64>().unwrap();
         Self {
             resident: kib * 1024,
-            ticks: number(14) + number(15),
+            cpu,
         }
     }
 
     fn of_local(pid: u32) -> Self {
         let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
-        Self::parse(&read("status"), &read("stat"))
+        let stat = read("stat");
+        // The process name, which may contain anything, ends with the last parenthesis. The third field follows it.
+        let (_, fields) = stat.rsplit_once(") ").unwrap();
+        let fields: Vec<&str> = fields.split(' ').collect();
+        let ticks = |at: usize| fields[at - 3].parse::<u32>().unwrap();
+        Self::new(&read("status"), TICK * (ticks(14) + ticks(15)))
     }
 
+    /// Reads the process's CPU clock with clock_gettime(2). The two rounded numbers in /proc could be off by a fifth of [`CPU_LIMIT`].
     fn of_driver_on(vm: &Vm) -> Self {
-        let read = |file: &str| {
-            vm.ok(&format!("cat /proc/$(pgrep -x zvolt)/{file}"))
-                .unwrap()
-        };
-        Self::parse(&read("status"), &read("stat"))
+        let clock = r#"syscall(228, -8 * $ARGV[0] - 6, $t = "\0" x 16) and die $!; printf "%d.%09d", unpack "q2", $t"#;
+        let seconds = vm
+            .ok(&format!("perl -e '{clock}' $(pgrep -x zvolt)"))
+            .unwrap();
+        let status = vm.ok("cat /proc/$(pgrep -x zvolt)/status").unwrap();
+        Self::new(
+            &status,
+            Duration::from_secs_f64(seconds.trim().parse().unwrap()),
+        )
     }
 }
 
@@ -137,11 +146,11 @@ fn a_thousand_volumes_cost_no_requests_and_little_memory() {
 
     // After its start, the agent reads each dataset once to find the trash, and checks the pools that were just written to.
     thread::sleep(IDLE);
-    let ticks = || Usage::of_driver_on(cluster.agent.vm()).ticks;
+    let cpu = || Usage::of_driver_on(cluster.agent.vm()).cpu;
     Wait::seconds(300).until("the agent has searched its pool", || {
-        let before = ticks();
+        let before = cpu();
         thread::sleep(Duration::from_secs(5));
-        accept(ticks() - before, |spent| *spent < 10)
+        accept(cpu() - before, |spent| *spent < CPU_LIMIT)
     });
     // An idle pool is reported more and more rarely, in the end every eight minutes. The minute begins just after a report.
     let zfs_time = || {
@@ -171,16 +180,13 @@ fn a_thousand_volumes_cost_no_requests_and_little_memory() {
         ("agent", &before.1, &after.1),
     ];
     for (name, before, after) in usage {
-        let ticks = after.ticks - before.ticks;
+        let cpu = after.cpu - before.cpu;
         print_uncaptured(&format!(
-            "{name}: {} MiB resident, {ticks} ticks of CPU in an idle minute",
+            "{name}: {} MiB resident, {cpu:.0?} of CPU in an idle minute",
             after.resident / MIB
         ));
         assert!(after.resident < MEMORY_LIMIT, "{name}: {after:?}");
-        assert!(
-            ticks < 10,
-            "{ticks} ticks in a minute; 60 are a hundredth of a CPU at 100 Hz"
-        );
+        assert!(cpu < CPU_LIMIT, "{name}: {cpu:?}");
     }
 
     let volume = cluster.volume(&volume_name(7));
