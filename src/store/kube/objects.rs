@@ -132,8 +132,7 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
         // The caller could not tell the pool of an unreadable object.
         items.retain(|_, item| {
             let unreadable = item.parsed.as_ref().err();
-            let pool = unreadable.and_then(|object| object["status"]["poolGUID"].as_str());
-            pool.is_none_or(|pool| pool.parse() == Ok(guid))
+            unreadable.is_none_or(|object| object["status"]["poolGUID"] == *guid.to_string())
         });
         Ok(list_of(items))
     }
@@ -475,12 +474,13 @@ mod tests {
     #[tokio::test]
     async fn a_list_of_a_pool_has_no_unreadable_volume_of_another_even_if_the_server_cannot_select()
     {
-        let items = [("here", "7"), ("there", "8")].map(|(name, guid)| {
-            let mut odd = object(name, name, "1");
-            odd["status"] = unreadable_status();
-            odd["status"]["poolGUID"] = guid.into();
-            odd
-        });
+        let items =
+            [("here", Some("7")), ("there", Some("8")), ("new", None)].map(|(name, guid)| {
+                let mut odd = object(name, name, "1");
+                odd["status"] = unreadable_status();
+                odd["status"]["poolGUID"] = guid.into();
+                odd
+            });
         let service = tower::service_fn(move |request: Request<kube::client::Body>| {
             let (code, body) = match request.uri().to_string().contains("fieldSelector") {
                 true => (400, json!({"status": "Failure", "code": 400})),
