@@ -138,6 +138,9 @@ impl<F: Follower> WatchTask<F> {
                 );
                 self.next = Next::List;
                 self.timeouts += 1;
+                // Watches that share a connection fall silent together. If they all connected again at once, they would share the
+                // fastest of those connections, which can lead to the same stuck server every time.
+                pause(LIST_PAUSE, 1).await;
                 return Ok(());
             };
             match event.transpose()? {
@@ -322,6 +325,29 @@ pub(super) mod tests {
             .filter(|query| !query.contains("watch=true"))
             .count();
         assert!((15..45).contains(&lists), "{lists}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watches_that_fall_silent_together_begin_again_one_after_the_other() {
+        let start = Instant::now();
+        let begins_again = || async move {
+            let (client, _) = server(
+                vec![list("1", &[]), list("2", &[object("v", "1", "2")])],
+                vec![],
+            );
+            let cache = Cache::<Volume>::new(Arc::new(Endpoint::new(client, "ns")), Scope::All);
+            let (mut watch, _) = cache.subscribe();
+            tokio::spawn(async { WatchTask::new(cache).run().await });
+            watch.next().await.unwrap();
+            start.elapsed() - IDLE_TIMEOUT
+        };
+        let watches = tokio::task::JoinSet::from_iter((0..8).map(|_| begins_again()));
+        let delays = watches.join_all().await;
+        assert!(delays.iter().any(|delay| *delay != delays[0]), "{delays:?}");
+        assert!(
+            delays.iter().all(|delay| *delay <= LIST_PAUSE.0),
+            "{delays:?}"
+        );
     }
 
     /// An overloaded server queues a request before it refuses it.
