@@ -7,7 +7,7 @@ use super::history::{Action, Class, Fault, History, Kind, Modes, Operation};
 use super::node::Attach;
 use super::run::run_history;
 use crate::model::host_access::AccessLevel;
-use crate::ops::fault::Side;
+use crate::ops::fault::{Planted, Side};
 
 pub(super) const REPLICATED: Class = Class {
     kind: Kind::Raw,
@@ -29,11 +29,10 @@ pub(super) fn strike(fault: Fault, seconds: u64) -> Action {
     Action::Fault(fault, Duration::from_secs(seconds))
 }
 
-/// Starts a pod with one claim, and takes an action every ten seconds. All checks must pass, and the log must have these texts in order.
-#[track_caller]
-pub(super) fn assert_passes(class: Class, actions: &[Action], expected: &[&str]) {
+/// Starts a pod with one claim, and takes an action every ten seconds.
+fn history_of(class: Class, actions: &[Action]) -> History {
     let all = [&[ask(Create(class)), ask(RunOn(0))], actions].concat();
-    let history = History {
+    History {
         modes: Modes {
             attach: Attach::Direct,
             access: Some(AccessLevel::Tls),
@@ -43,14 +42,44 @@ pub(super) fn assert_passes(class: Class, actions: &[Action], expected: &[&str])
             .into_iter()
             .map(|action| (Duration::from_secs(10), action))
             .collect(),
-    };
-    let report = run_history(0, history, None);
+    }
+}
+
+/// Runs the [`history_of`] these actions. All checks must pass, and the log must have these texts in order.
+#[track_caller]
+pub(super) fn assert_passes(class: Class, actions: &[Action], expected: &[&str]) {
+    let report = run_history(0, history_of(class, actions), None);
     report.log().for_each(|line| println!("{line}"));
     assert_eq!(report.outcome.violation, None);
     let mut log = report.log();
     for text in expected {
         assert!(log.any(|line| line.contains(text)), "{text}");
     }
+}
+
+#[test]
+fn a_failover_that_a_restore_brings_back_would_lose_writes_if_it_were_repeated() {
+    let actions = [
+        strike(Fault::StoreRestoredTo("FailoverRequested"), 45),
+        ask(FailOver),
+        ask(Operation::Resync),
+        ask(FailOver),
+    ];
+    assert_passes(
+        REPLICATED,
+        &actions,
+        &[
+            "is FailoverArrived",
+            "is FailoverArrived",
+            "the store is restored",
+        ],
+    );
+    let repeated = run_history(
+        0,
+        history_of(REPLICATED, &actions),
+        Some(Planted::ArrivalRepeated),
+    );
+    assert_eq!(repeated.outcome.violation.unwrap().rule, "lost write");
 }
 
 #[test]
