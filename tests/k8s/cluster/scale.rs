@@ -1,19 +1,22 @@
 //! Many volumes in the API: how long controller and agent take to start, what they use while idle, and what one more publish
 //! costs. The figures go to standard error.
 
+use std::collections::HashMap;
 use std::fs;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use zvolt_lab::Vm;
+use zvolt_lab::fleet::scrub;
 use zvolt_lab::orchestrator::{Csi, Wanted};
 use zvolt_lab::snapshots::ContentSource;
 use zvolt_lab::wait::{Wait, accept};
 use zvolt_proto::csi;
 
-use super::fixture::{Cluster, Controller};
+use super::fixture::{Cluster, Controller, agent_on, install_kubeconfig};
 use super::life::{api_requests, is_write};
+use crate::plane::plane;
 use crate::print_uncaptured;
 
 const MANY: usize = 1000;
@@ -22,10 +25,15 @@ const PARALLEL_CALLS: usize = 8;
 const MIB: u64 = 1 << 20;
 /// The limit of resident memory for a process with [`MANY`] volumes.
 const MEMORY_LIMIT: u64 = 64 * MIB;
-/// How long idle processes are observed.
-const IDLE: Duration = Duration::from_secs(60);
-/// The limit of CPU time in that minute.
-const CPU_LIMIT: Duration = Duration::from_millis(100);
+const MINUTE: Duration = Duration::from_secs(60);
+/// For how many minutes idle processes are observed. The quietest one counts, because others have a check of the pool or a busy host.
+const IDLE_MINUTES: usize = 6;
+/// The limit of CPU time for the controller's idle minute.
+const CONTROLLER_CPU_LIMIT: Duration = Duration::from_millis(100);
+/// The limit for the agent, as a multiple of what one without volumes needs. An emulated CPU has no steady speed.
+const AGENT_CPU_FACTOR: f64 = 1.3;
+/// The limit for what both agents have in common: their Lease, and the pings of their watches and nodes.
+const AGENT_WAKE_UPS: u64 = 100;
 /// The unit of times in /proc, see proc_pid_stat(5).
 const TICK: Duration = Duration::from_millis(10);
 
@@ -68,21 +76,35 @@ fn count_listed(csi: &Csi) -> usize {
     }
 }
 
-/// What a process uses.
-#[derive(Debug)]
+/// The number in this field of a file `status` in /proc.
+fn field(status: &str, name: &str) -> u64 {
+    let value = status.lines().find_map(|line| line.strip_prefix(name));
+    let number = value.unwrap().trim().trim_end_matches(" kB");
+    number.parse().unwrap()
+}
+
+/// What a process has used so far.
 struct Usage {
     /// Bytes of resident memory.
     resident: u64,
     cpu: Duration,
+    /// By the ID of the thread.
+    wake_ups: HashMap<u64, u64>,
 }
 
 impl Usage {
-    fn new(status: &str, cpu: Duration) -> Self {
-        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib: u64 = kib.unwrap().trim().trim_end_matches(" kB").parse().unwrap();
+    /// `threads` is the file `status` of each thread, one after the other.
+    fn new(threads: &str, cpu: Duration) -> Self {
+        let of_thread = |status| {
+            (
+                field(status, "Pid:"),
+                field(status, "voluntary_ctxt_switches:"),
+            )
+        };
         Self {
-            resident: kib * 1024,
+            resident: field(threads, "VmRSS:") * 1024,
             cpu,
+            wake_ups: threads.split("Name:").skip(1).map(of_thread).collect(),
         }
     }
 
@@ -96,18 +118,97 @@ impl Usage {
         Self::new(&read("status"), TICK * (ticks(14) + ticks(15)))
     }
 
-    /// Reads the process's CPU clock with clock_gettime(2). The two rounded numbers in /proc could be off by a fifth of [`CPU_LIMIT`].
+    /// Reads the process's CPU clock with clock_gettime(2), because the ticks in /proc are too coarse for a ratio.
     fn of_driver_on(vm: &Vm) -> Self {
-        let clock = r#"syscall(228, -8 * $ARGV[0] - 6, $t = "\0" x 16) and die $!; printf "%d.%09d", unpack "q2", $t"#;
-        let seconds = vm
-            .ok(&format!("perl -e '{clock}' $(pgrep -x zvolt)"))
-            .unwrap();
-        let status = vm.ok("cat /proc/$(pgrep -x zvolt)/status").unwrap();
-        Self::new(
-            &status,
-            Duration::from_secs_f64(seconds.trim().parse().unwrap()),
-        )
+        let clock = r#"syscall(228, -8 * $ARGV[0] - 6, $t = "\0" x 16) and die $!; printf "%d.%09d\n", unpack "q2", $t"#;
+        // A thread can end before it is read.
+        let script = format!(
+            "pid=$(pgrep -x zvolt) && perl -e '{clock}' $pid && {{ cat /proc/$pid/task/*/status; true; }}"
+        );
+        let said = vm.ok(&script).unwrap();
+        let (seconds, threads) = said.split_once('\n').unwrap();
+        Self::new(threads, Duration::from_secs_f64(seconds.parse().unwrap()))
     }
+
+    fn wake_ups_since(&self, earlier: &Self) -> u64 {
+        let of_thread = |(id, count): (&u64, &u64)| count - earlier.wake_ups.get(id).unwrap_or(&0);
+        self.wake_ups.iter().map(of_thread).sum()
+    }
+}
+
+/// What a process uses in its quietest minute, and the most memory that it had.
+#[derive(Debug)]
+struct Idle {
+    resident: u64,
+    cpu: Duration,
+    wake_ups: u64,
+}
+
+impl Idle {
+    fn of(name: &str, each_minute: &[&Usage]) -> Self {
+        let minutes = || each_minute.windows(2);
+        let idle = Self {
+            resident: minutes().map(|m| m[1].resident).max().unwrap(),
+            cpu: minutes().map(|m| m[1].cpu - m[0].cpu).min().unwrap(),
+            wake_ups: minutes().map(|m| m[1].wake_ups_since(m[0])).min().unwrap(),
+        };
+        print_uncaptured(&format!(
+            "{name}: {} MiB resident, {:.0?} of CPU in an idle minute",
+            idle.resident / MIB,
+            idle.cpu
+        ));
+        idle
+    }
+}
+
+/// Observes the controller and the agent beside an agent on `empty_host` that has no volumes.
+fn assert_idle(cluster: &Cluster, controller: &Controller, empty_host: &Vm) {
+    // After its start, the agent reads each dataset once to find the trash, and checks the pools that were just written to.
+    thread::sleep(MINUTE);
+    let cpu = || Usage::of_driver_on(cluster.agent.vm()).cpu;
+    Wait::seconds(300).until("the agent has searched its pool", || {
+        let before = cpu();
+        thread::sleep(Duration::from_secs(5));
+        accept(cpu() - before, |spent| *spent < Duration::from_millis(100))
+    });
+
+    let measure = || {
+        [
+            Usage::of_local(controller.pid()),
+            Usage::of_driver_on(cluster.agent.vm()),
+            Usage::of_driver_on(empty_host),
+        ]
+    };
+    let requests = api_requests(cluster).len();
+    let mut readings = vec![measure()];
+    for _ in 0..IDLE_MINUTES {
+        thread::sleep(MINUTE);
+        readings.push(measure());
+    }
+    let idle =
+        |at: usize, name| Idle::of(name, &Vec::from_iter(readings.iter().map(|all| &all[at])));
+    let (controller, agent, empty) = (
+        idle(0, "controller"),
+        idle(1, "agent"),
+        idle(2, "agent without volumes"),
+    );
+    print_uncaptured(&format!(
+        "the agents wake up {} and {} times a minute",
+        agent.wake_ups, empty.wake_ups
+    ));
+    assert_eq!(
+        api_requests(cluster).len(),
+        requests,
+        "idle processes must send no requests"
+    );
+    assert!(controller.resident < MEMORY_LIMIT, "{controller:?}");
+    assert!(controller.cpu < CONTROLLER_CPU_LIMIT, "{controller:?}");
+    assert!(agent.resident < MEMORY_LIMIT, "{agent:?}");
+    assert!(
+        agent.cpu < empty.cpu.mul_f64(AGENT_CPU_FACTOR),
+        "{agent:?} against {empty:?}"
+    );
+    assert!(agent.wake_ups < AGENT_WAKE_UPS, "{agent:?}");
 }
 
 #[test]
@@ -116,6 +217,11 @@ fn a_thousand_volumes_cost_no_requests_and_little_memory() {
     let csi = &cluster.controller.csi;
     let source = cluster.create("pvc-source");
     let snapshot = csi.create_snapshot("many", &source.id).unwrap().snapshot_id;
+    // It gets no volume, because the others are made where their snapshot is.
+    let empty_host = cluster.vm("storage1");
+    empty_host.reverse_forward(plane().port()).unwrap();
+    install_kubeconfig(empty_host, &cluster.release);
+    agent_on("storage1").start().unwrap();
     let begin = Instant::now();
     for_all(|n| {
         csi.create_from(
@@ -144,50 +250,8 @@ fn a_thousand_volumes_cost_no_requests_and_little_memory() {
         begin.elapsed()
     ));
 
-    // After its start, the agent reads each dataset once to find the trash, and checks the pools that were just written to.
-    thread::sleep(IDLE);
-    let cpu = || Usage::of_driver_on(cluster.agent.vm()).cpu;
-    Wait::seconds(300).until("the agent has searched its pool", || {
-        let before = cpu();
-        thread::sleep(Duration::from_secs(5));
-        accept(cpu() - before, |spent| *spent < CPU_LIMIT)
-    });
-    // An idle pool is reported more and more rarely, in the end every eight minutes. The minute begins just after a report.
-    let zfs_time = || {
-        let command =
-            "cat $(grep -lx libzfs /proc/$(pgrep -x zvolt)/task/*/comm | sed s/comm$/schedstat/)";
-        cluster.agent.vm().ok(command).unwrap()
-    };
-    let earlier = zfs_time();
-    Wait::seconds(500).until("the agent has reported its pool", || zfs_time() != earlier);
-    thread::sleep(Duration::from_secs(5));
-    let measure = || {
-        (
-            Usage::of_local(controller.pid()),
-            Usage::of_driver_on(cluster.agent.vm()),
-        )
-    };
-    let (requests, before) = (api_requests(&cluster).len(), measure());
-    thread::sleep(IDLE);
-    let after = measure();
-    assert_eq!(
-        api_requests(&cluster).len(),
-        requests,
-        "idle processes must send no requests"
-    );
-    let usage = [
-        ("controller", &before.0, &after.0),
-        ("agent", &before.1, &after.1),
-    ];
-    for (name, before, after) in usage {
-        let cpu = after.cpu - before.cpu;
-        print_uncaptured(&format!(
-            "{name}: {} MiB resident, {cpu:.0?} of CPU in an idle minute",
-            after.resident / MIB
-        ));
-        assert!(after.resident < MEMORY_LIMIT, "{name}: {after:?}");
-        assert!(cpu < CPU_LIMIT, "{name}: {cpu:?}");
-    }
+    assert_idle(&cluster, &controller, empty_host);
+    scrub(empty_host).unwrap();
 
     let volume = cluster.volume(&volume_name(7));
     let before: usize = api_requests(&cluster)

@@ -97,8 +97,9 @@ struct Needs {
     /// The program with Kubernetes' own tests of storage drivers, and the image for their pods.
     suite: bool,
     kubectl: bool,
-    /// Large machines, and an optimised driver, because the tests measure it.
+    /// An optimised driver, because the tests measure it.
     release: bool,
+    large_machines: bool,
 }
 
 impl Needs {
@@ -106,6 +107,8 @@ impl Needs {
         let has = |module: &str| test.starts_with(module);
         let pods = has("pods::");
         let controllers = pods || has("claims::");
+        // `cluster::scale` limits memory, and the code of a debug build alone takes 60 MiB.
+        let release = pods || measures(test) || has("cluster::scale::");
         Self {
             whole_cluster: has("lifecycle::") || has("tutorial::"),
             driver: has("scale::"),
@@ -120,6 +123,7 @@ impl Needs {
                 "forget",
                 "replicas",
                 "copy_faults",
+                "scale",
                 "bench",
             ]
             .iter()
@@ -132,8 +136,8 @@ impl Needs {
             kubectl: ["release::commands::", "pods::kubectl::", "pods::servers::"]
                 .into_iter()
                 .any(has),
-            // `cluster::scale` limits memory, and the code of a debug build alone takes 60 MiB.
-            release: pods || measures(test) || has("cluster::scale::"),
+            release,
+            large_machines: release && !has("cluster::bench::"),
         }
     }
 }
@@ -176,10 +180,11 @@ fn run_group(
     let Some(driver) = prepare(&mut command, kubernetes, needs, data.path())? else {
         return run(command, None);
     };
-    let specs = match needs.release {
-        true if needs.kubelets => machines_that_fit(1, 2),
-        true if !needs.two_hosts => large_machines(1, 2),
-        _ => machines(1 + u8::from(needs.two_hosts), 2),
+    let hosts = 1 + u8::from(needs.two_hosts);
+    let specs = match needs.large_machines {
+        true if needs.kubelets => machines_that_fit(hosts, 2),
+        true => large_machines(hosts, 2),
+        false => machines(hosts, 2),
     };
     with_lab(&specs, |lab| {
         copy_driver(lab, &driver)?;
