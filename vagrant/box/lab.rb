@@ -60,6 +60,8 @@ module Lab
     # Emulated CPUs hold each other up. So each machine has one, and boots before the next one is started.
     libvirt.cpus = is_emulated ? 1 : 2
     ENV["VAGRANT_NO_PARALLEL"] = "1" if is_emulated
+    # Without room for a second CPU, QEMU leaves out memory barriers, and a disk can stop for good (machine.rs).
+    %w[-smp sockets=2,maxcpus=2].each { |word| libvirt.qemuargs value: word } if is_emulated
     # The plugin cannot switch off single features of these CPUs. QEMU takes the last of several such options.
     libvirt.qemuargs value: "-cpu"
     libvirt.qemuargs value: cpu

@@ -10,6 +10,10 @@ use zvolt_support::progress;
 
 use crate::Lab;
 
+/// Shows where a hang is: the requests that wait for each disk, and the kernel stack of each task in uninterruptible sleep.
+const BLOCKED: &str = "grep -H . /sys/block/*/inflight
+    ps -eLo tid=,stat=,comm= | awk '$2 ~ /^D/' | while read -r id task; do echo \"$id $task\"; cat /proc/$id/stack; done; true";
+
 /// Copies the logs of all machines to the target folder, and shows the end of each kernel log.
 pub fn collect(lab: &Lab) {
     // The run folder's name tells labs apart that run beside each other.
@@ -27,10 +31,12 @@ pub fn collect(lab: &Lab) {
         let journal = vm
             .ok("journalctl --no-pager -o short-precise")
             .unwrap_or_else(|error| format!("{error:#}"));
+        let blocked = vm.ok(BLOCKED).unwrap_or_else(|error| format!("{error:#}"));
         let end = last_lines(&kernel, 12).replace('\n', "\n    ");
         eprintln!("--- end of the kernel log of {name}\n    {end}");
         let _ = fs::write(dir.join(format!("{name}.kernel.log")), &kernel);
         let _ = fs::write(dir.join(format!("{name}.journal.log")), journal);
+        let _ = fs::write(dir.join(format!("{name}.blocked.log")), blocked);
         let _ = fs::copy(
             vm.console_log_path(),
             dir.join(format!("{name}.console.log")),

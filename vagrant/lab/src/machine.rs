@@ -133,9 +133,12 @@ impl Spec {
             let path = escape(&disks.join(file));
             format!("if=virtio,format={format},cache=unsafe,discard=unmap,file={path}")
         };
+        // QEMU emulates locked instructions without their memory barrier unless there is room for a second CPU. Its virtio threads then
+        // miss a notification now and then, and that disk or network card stops for good.
+        let smp = format!("{},maxcpus={}", self.cpus, self.cpus.max(2));
         let mut options = vec![
             ("-name", name.clone()),
-            ("-smp", self.cpus.to_string()),
+            ("-smp", smp),
             ("-m", self.memory.to_string()),
             ("-kernel", image.kernel().to_string_lossy().into_owned()),
             ("-initrd", image.initrd().to_string_lossy().into_owned()),
@@ -191,8 +194,9 @@ impl Spec {
         };
         format!(
             "root=/dev/vda rw rootfstype=ext4 console=ttyS0 quiet loglevel=4 net.ifnames=0 fsck.mode=skip panic=-1 \
-             {FAST} {groups} systemd.show_status=0 systemd.hostname={} systemd.machine_id=7a766f6c746c61620000000000000{:03x} \
-             zvolt.lan4={}/24 zvolt.lan6={}/64",
+             {FAST} {groups} possible_cpus={} systemd.show_status=0 systemd.hostname={} \
+             systemd.machine_id=7a766f6c746c61620000000000000{:03x} zvolt.lan4={}/24 zvolt.lan6={}/64",
+            self.cpus,
             self.name,
             self.number,
             self.ipv4(),
