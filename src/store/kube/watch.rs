@@ -129,18 +129,18 @@ impl<F: Follower> WatchTask<F> {
         }
         let mut events = self.follower.watch(&self.position).await?;
         self.opened_at = Some(Instant::now());
+        // Watches that share a connection fall silent together. If they all connected again at once, they would share the fastest of those
+        // connections, which can lead to the same stuck server every time.
+        let stagger = jittered(LIST_PAUSE.0);
         while self.next == Next::Resume {
             let limit = self.idle_timeout * 2_u32.pow(self.timeouts.min(MAX_DOUBLINGS));
-            let Ok(event) = timeout(limit, events.next()).await else {
+            let Ok(event) = timeout(limit + stagger, events.next()).await else {
                 tracing::info!(
                     kind = F::KIND,
                     "the watch has been silent for too long: listing the objects again"
                 );
                 self.next = Next::List;
                 self.timeouts += 1;
-                // Watches that share a connection fall silent together. If they all connected again at once, they would share the
-                // fastest of those connections, which can lead to the same stuck server every time.
-                pause(LIST_PAUSE, 1).await;
                 return Ok(());
             };
             match event.transpose()? {
@@ -181,8 +181,13 @@ async fn pause((first, last): (Duration, Duration), failures: u32) {
         return;
     };
     let longest = Backoff::new(first, last).pause_after(doublings);
+    tokio::time::sleep(jittered(longest)).await;
+}
+
+/// A random time between half of `longest` and all of it.
+fn jittered(longest: Duration) -> Duration {
     let share = f64::from(Uuid::new_v4().as_bytes()[0]) / 255.0;
-    tokio::time::sleep(longest.mul_f64(0.5 + share / 2.0)).await;
+    longest.mul_f64(0.5 + share / 2.0)
 }
 
 /// Whether a resource version is older than another. Versions are numbers that increase across all objects of a kind.
@@ -348,6 +353,31 @@ pub(super) mod tests {
             delays.iter().all(|delay| *delay <= LIST_PAUSE.0),
             "{delays:?}"
         );
+    }
+
+    /// A watch of a quiet server is silent too, and a publish must not wait for it.
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_watch_listens_until_it_begins_again() {
+        let due = Instant::now() + IDLE_TIMEOUT + Duration::from_millis(100);
+        let service = tower::service_fn(move |request: Request<kube::client::Body>| {
+            let added = json!({"type": "ADDED", "object": object("v", "1", "2")});
+            let body = match request.uri().to_string().contains("watch=true") {
+                true => {
+                    Body::from_stream(tokio_stream::once(added).then(move |event| async move {
+                        let _ = tokio::time::timeout_at(due, std::future::pending::<()>()).await;
+                        Ok::<_, Infallible>(format!("{event}\n"))
+                    }))
+                }
+                false => Body::from(list("1", &[]).to_string()),
+            };
+            async { Ok::<_, Infallible>(Response::new(body)) }
+        });
+        let endpoint = Endpoint::new(Client::new(service, "ns"), "ns");
+        let cache = Cache::<Volume>::new(Arc::new(endpoint), Scope::All);
+        let (mut watch, _) = cache.subscribe();
+        tokio::spawn(async { WatchTask::new(cache).run().await });
+        watch.next().await.unwrap();
+        assert_eq!(due.elapsed(), Duration::ZERO);
     }
 
     /// An overloaded server queues a request before it refuses it.
