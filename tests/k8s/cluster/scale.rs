@@ -161,6 +161,28 @@ impl Idle {
     }
 }
 
+/// Counts of the driver's requests so far.
+struct Requests {
+    begun_watches: usize,
+    ended_watches: usize,
+    /// Without the one that asks, before a watch, whether the server can select its objects.
+    others: usize,
+}
+
+impl Requests {
+    fn of(cluster: &Cluster) -> Self {
+        let all = api_requests(cluster).into_iter();
+        let (watches, others): (Vec<_>, Vec<_>) = all.partition(|r| r["verb"] == "watch");
+        let at = |stage: &str| watches.iter().filter(|r| r["stage"] == stage).count();
+        let uris = others.iter().filter_map(|r| r["requestURI"].as_str());
+        Self {
+            begun_watches: at("ResponseStarted"),
+            ended_watches: at("ResponseComplete"),
+            others: uris.filter(|uri| !uri.contains("name%3Dnone")).count(),
+        }
+    }
+}
+
 /// Observes the controller and the agent beside an agent on `empty_host` that has no volumes.
 fn assert_idle(cluster: &Cluster, controller: &Controller, empty_host: &Vm) {
     // After its start, the agent reads each dataset once to find the trash, and checks the pools that were just written to.
@@ -179,7 +201,7 @@ fn assert_idle(cluster: &Cluster, controller: &Controller, empty_host: &Vm) {
             Usage::of_driver_on(empty_host),
         ]
     };
-    let requests = api_requests(cluster).len();
+    let before = Requests::of(cluster);
     let mut readings = vec![measure()];
     for _ in 0..IDLE_MINUTES {
         thread::sleep(MINUTE);
@@ -196,11 +218,15 @@ fn assert_idle(cluster: &Cluster, controller: &Controller, empty_host: &Vm) {
         "the agents wake up {} and {} times a minute",
         agent.wake_ups, empty.wake_ups
     ));
+    let after = Requests::of(cluster);
     assert_eq!(
-        api_requests(cluster).len(),
-        requests,
+        after.others, before.others,
         "idle processes must send no requests"
     );
+    // A watch ends after half an hour, so each one may be renewed once.
+    let open = before.begun_watches - before.ended_watches;
+    let renewed = after.begun_watches - before.begun_watches;
+    assert!(open > 0 && renewed <= open, "{renewed} of {open} watches");
     assert!(controller.resident < MEMORY_LIMIT, "{controller:?}");
     assert!(controller.cpu < CONTROLLER_CPU_LIMIT, "{controller:?}");
     assert!(agent.resident < MEMORY_LIMIT, "{agent:?}");

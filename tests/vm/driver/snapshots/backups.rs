@@ -14,10 +14,17 @@ fn run_cycles(cycles: u64) {
     let source = fleet.create(&small("pvc-source"));
     source.attach_and_mount("node0");
     let files = [format!("{}/log", source.target())];
-    let counter = Counter::start_with_pause(fleet.vm("node0"), &files, "sleep 0.2");
+    let start_counter = || Counter::start_with_pause(fleet.vm("node0"), &files, "sleep 0.2");
+    let mut counter = start_counter();
     let mut base: Option<String> = None;
     for cycle in 0..cycles {
         println!("cycle {cycle}");
+        // The lab ends a command after 15 minutes, and all cycles can take longer.
+        if cycle % 50 == 49 {
+            counter.finish();
+            fleet.vm("node0").ok(&format!("rm {}", files[0])).unwrap();
+            counter = start_counter();
+        }
         let synced = counter.counted();
         let snapshot = take(&fleet, &source.id, cycle);
         assert!(!list(&fleet, base.as_deref(), &snapshot).is_empty());
