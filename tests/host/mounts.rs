@@ -342,6 +342,33 @@ fn a_mount_in_use_is_busy_and_stays() {
 }
 
 #[test]
+fn an_unmount_outlasts_a_short_use_of_its_mount() {
+    let area = Area::new();
+    let at = area.dir("staging");
+    must("mount", &["-t", "tmpfs", "used", at.to_str().unwrap()]);
+    let open = File::open(at).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            std::thread::park_timeout(Duration::from_millis(100));
+            drop(open);
+        });
+        assert_eq!(area.unmount("staging"), Ok(Unmounted::Clean));
+    });
+}
+
+#[test]
+fn rule_10_the_retries_of_a_busy_unmount_end_before_its_deadline() {
+    let area = Area::new();
+    let at = area.dir("staging");
+    must("mount", &["-t", "tmpfs", "used", at.to_str().unwrap()]);
+    let _open = File::open(at).unwrap();
+    let end = Instant::now() + Duration::from_millis(900);
+    let outcome = mount::unmount_at(&area.parent, OsStr::new("staging"), end);
+    assert_eq!(outcome.unwrap_err().errno, Errno::EBUSY);
+    assert!(area.state("staging").unwrap().is_mount_root);
+}
+
+#[test]
 fn rule_10_an_unmount_ends_by_its_deadline_when_the_device_does_not_answer() {
     let area = Area::new();
     // The image of the inner disk is a file on the outer filesystem, so writes to it hang while that is frozen.

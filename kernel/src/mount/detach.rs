@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use sys_mount::UnmountFlags;
 
@@ -12,19 +12,51 @@ use super::paths::{open_entry, state_at};
 use super::{Unmounted, check_entry, failed_at, info};
 use crate::error::{Errno, SysError, errno_of};
 
+/// How long a busy mount is tried again. Even a `statfs` keeps it busy for a moment, and monitors make such calls all the time.
+const BUSY_LIMIT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+
 /// Unmounts the top mount on `name` in `parent` by `deadline`. `umount2` runs on a thread of its
 /// own. If it has not returned by the deadline, the mount is detached (`MNT_DETACH`), and the
 /// result says so. Symbolic links are not followed.
 ///
 /// The filesystem is not accessed before the unmount, because one whose device has gone would block
-/// or fail. `EBUSY` when a file in it is open; `ETIMEDOUT`, with nothing done, when the deadline
+/// or fail. `EBUSY` when a file in it stays open for a second; `ETIMEDOUT`, with nothing done, when the deadline
 /// has already passed.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "no event says when a mount is no longer busy"
+)]
 pub fn unmount_at(
     parent: &OwnedFd,
     name: &OsStr,
     deadline: Instant,
 ) -> Result<Unmounted, SysError> {
     check_entry("umount2", name)?;
+    let (began, mount) = (Instant::now(), mount_id_at(parent, name));
+    // An attempt that runs into the deadline detaches the mount, even if it is in use. So none begins late.
+    let end = began + BUSY_LIMIT.min(deadline.saturating_duration_since(began) / 2);
+    loop {
+        let busy = match try_unmount(parent, name, mount, deadline) {
+            Err(error) if error.errno == Errno::EBUSY => error,
+            outcome => return outcome,
+        };
+        std::thread::sleep(RETRY_DELAY);
+        // If somebody else has removed the mount, the next attempt would hit the one below.
+        let is_another = mount_id_at(parent, name).is_some_and(|top| Some(top) != mount);
+        if is_another || Instant::now() >= end {
+            return Err(busy);
+        }
+    }
+}
+
+/// One attempt of [`unmount_at`]. `mount` is the ID of the top mount.
+fn try_unmount(
+    parent: &OwnedFd,
+    name: &OsStr,
+    mount: Option<u64>,
+    deadline: Instant,
+) -> Result<Unmounted, SysError> {
     let failed = |call, errno| failed_at(call, parent, name, errno);
     if Instant::now() >= deadline {
         return Err(failed("umount2", Errno::ETIMEDOUT)
@@ -35,7 +67,6 @@ pub fn unmount_at(
         .try_clone()
         .map_err(|e| SysError::io("fcntl(F_DUPFD_CLOEXEC)", &info::descriptor_path(parent), &e))?;
     let path = info::descriptor_path(&own_parent).join(name);
-    let before = mount_id_at(parent, name);
     let (answer, answered) = channel();
     spawn(move || {
         crate::helper::wait_for_start();
@@ -54,7 +85,7 @@ pub fn unmount_at(
         },
         Ok(Err(errno)) => Err(failed("umount2", errno)),
         Err(RecvTimeoutError::Timeout) => {
-            detach(parent, name, before)?;
+            detach(parent, name, mount)?;
             Ok(Unmounted::DetachedStillBusy)
         }
         Err(RecvTimeoutError::Disconnected) => Err(failed("umount2", Errno::ECANCELED)),

@@ -231,3 +231,31 @@ fn slow_a_path_that_stays_down_does_not_keep_a_disk_whose_cache_was_lost() {
     }
     fleet.assert_clean();
 }
+
+/// Each scrape has the node probe the staging mount.
+#[test]
+fn slow_an_unstage_succeeds_while_the_node_looks_for_dead_mounts() {
+    let fleet = fleet_with_metrics();
+    let (volume, vm) = (fleet.create(&Wanted::named("watched")), fleet.vm(NODE));
+    let context = volume.attach(NODE).unwrap();
+    let scrapes = format!(
+        "for _ in $(seq 50); do exec 3<>/dev/tcp/{}; printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3; \
+         read -r -d '' <&3; [[ $REPLY == *' 200 OK'* ]] || exit; done",
+        ADDRESS.replace(':', "/")
+    );
+    std::thread::scope(|scope| {
+        let pods = scope.spawn(|| {
+            for _ in 0..100 {
+                volume.stage(NODE, &context).unwrap();
+                volume.publish(NODE, &context, false).unwrap();
+                volume.unpublish(NODE).unwrap();
+                volume.unstage(NODE).unwrap();
+            }
+        });
+        while !pods.is_finished() {
+            vm.ok(&scrapes).unwrap();
+        }
+    });
+    volume.detach(NODE).unwrap();
+    volume.delete();
+}
