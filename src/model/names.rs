@@ -95,6 +95,12 @@ pub fn handle_of_any_zvol(dataset: &str) -> Option<String> {
     own.or_else(|| import_handle(dataset))
 }
 
+/// The handle that a volume with this zvol or filesystem would have.
+pub fn handle_of_any_dataset(dataset: &str) -> String {
+    let own_name = dataset.rsplit('/').next().unwrap_or_default();
+    import_handle(dataset).unwrap_or_else(|| own_name.to_owned())
+}
+
 /// 18 hex digits of the SHA-256 of `name`.
 fn digest(name: &str) -> String {
     let mut text = String::new();

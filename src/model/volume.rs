@@ -308,6 +308,14 @@ impl Volume {
         }
     }
 
+    /// Whether it is in the pool with this name and GUID, which `host` has. The spec decides only if the status has no GUID.
+    pub fn is_in_pool(&self, host: &str, (pool, guid): (&str, u64)) -> bool {
+        match &self.status.pool_guid {
+            Some(own) => own.parse() == Ok(guid),
+            None => self.spec.owner_node == host && self.spec.pool == pool,
+        }
+    }
+
     /// Whether the controller wants the node with this host NQN to have access.
     pub fn is_mapped(&self, host: &str) -> bool {
         let mut mapped = self.status.mapped_initiators.iter();

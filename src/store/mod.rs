@@ -172,9 +172,12 @@ pub trait Objects<T: Object>: Send + Sync + 'static {
     fn get(&self, name: &str) -> impl Future<Output = Result<Option<T>, Error>> + Send;
     /// Lists all objects. One that cannot be parsed is reported and does not hide the others.
     fn list(&self) -> impl Future<Output = Result<ObjectList<T>, Error>> + Send;
-    /// Like [`Self::list`], but may leave out the objects whose `status.poolGUID` is another one.
+    /// Like [`Self::list`], but may leave out the objects of other pools. An object may be in this one if its spec has the pool's host and
+    /// name, or if its status has the pool's GUID.
     fn list_of_pool(
         &self,
+        _host: &str,
+        _pool: &str,
         _guid: u64,
     ) -> impl Future<Output = Result<ObjectList<T>, Error>> + Send {
         self.list()

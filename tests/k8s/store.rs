@@ -218,7 +218,13 @@ async fn rule_04_a_host_hears_of_the_volumes_that_come_and_go_and_of_no_other_ch
 
     moving.status.pool_guid = Some("7".into());
     let moving = volumes.update_status(moving).await.unwrap();
-    let listed = volumes.list_of_pool(7).await.unwrap().objects;
+    let listed = volumes.list_of_pool("there", "tank", 7).await.unwrap();
+    assert_eq!(listed.objects.len(), 2, "one is found only by its spec");
+    let listed = volumes
+        .list_of_pool("here", "tank", 7)
+        .await
+        .unwrap()
+        .objects;
     assert!(listed.contains(&moving), "{listed:?}");
     assert_eq!(listed.len(), if selects_fields { 1 } else { 2 });
 }
@@ -235,7 +241,8 @@ async fn a_server_that_cannot_select_sends_everything() {
         let change = tokio::time::timeout(Duration::from_secs(30), watch.next()).await;
         assert!(matches!(change, Ok(Some(Change::Stored(host))) if host.metadata.name == name));
     }
-    assert_eq!(hosts.list_of_pool(7).await.unwrap().objects.len(), 2);
+    let listed = hosts.list_of_pool("here", "tank", 7).await.unwrap();
+    assert_eq!(listed.objects.len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]

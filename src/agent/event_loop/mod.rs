@@ -259,8 +259,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
     /// Notes a change that somebody has made to a dataset, and reconciles its volume. Returns whether it has one.
     fn recheck(&mut self, dataset: &str, note: fn(&Reconciler<S, H>, &Volume)) -> bool {
         self.report_within(report_schedule::PERIOD);
-        let own_name = dataset.rsplit('/').next().unwrap_or_default();
-        let name = names::import_handle(dataset).unwrap_or_else(|| own_name.to_owned());
+        let name = names::handle_of_any_dataset(dataset);
         if let Some(volume) = self.volumes.latest(&name)
             && volume.spec.owner_node == self.reconciler.site.node
             && volume.dataset() == dataset

@@ -98,10 +98,18 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 
     /// Fails if a node uses one of the pool's volumes in a way that cannot follow the pool to another host.
     fn check_nodes(&self, pool: &str, guid: u64) -> Result<(), Failure> {
-        let listed = self.runtime.block_on(self.store.volumes().list());
-        let listed = listed.map_err(Failure::kernel)?;
-        if !listed.unreadable.is_empty() {
-            self.check_readable(pool, guid)?;
+        let volumes = self.store.volumes();
+        let listed = volumes.list_of_pool(&self.site.node, pool, guid);
+        let listed = self.runtime.block_on(listed).map_err(Failure::kernel)?;
+        // Its export has stayed on this host, but nobody could build it again.
+        if let Some(name) = listed.unreadable.first() {
+            return Err(Failure::transient(
+                reason::BUSY,
+                format!(
+                    "pool {pool} stays here: volume {name} cannot be read, so its pods could not follow: run the version of zvolt that \
+                     wrote it, or correct the object"
+                ),
+            ));
         }
         for volume in listed
             .objects
@@ -126,25 +134,17 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                     "is used by a pod that has it by the address of this host, not that of the pool",
                 );
             }
+            // The next host finds its volumes by that GUID.
+            if volume.status.pool_guid.is_none() && !volume.status.published_initiators.is_empty() {
+                return Err(Failure::transient(
+                    reason::BUSY,
+                    format!(
+                        "pool {pool} stays here until volume {name} has its status.poolGUID again, or its pods are gone"
+                    ),
+                ));
+            }
         }
         Ok(())
-    }
-
-    /// Fails if a volume of the pool cannot be read. Its export has stayed on this host, but nobody could build it again.
-    fn check_readable(&self, pool: &str, guid: u64) -> Result<(), Failure> {
-        let listed = self
-            .runtime
-            .block_on(self.store.volumes().list_of_pool(guid));
-        match listed.map_err(Failure::kernel)?.unreadable.first() {
-            None => Ok(()),
-            Some(name) => Err(Failure::transient(
-                reason::BUSY,
-                format!(
-                    "pool {pool} stays here: volume {name} cannot be read, so its pods could not follow: run the version of zvolt that \
-                     wrote it, or correct the object"
-                ),
-            )),
-        }
     }
 
     /// Serves a pool. All exports are built and linked before anything answers at the pool's address.

@@ -97,11 +97,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             self.claims.check(&self.host, store, (pool, guid))?;
         }
         let (store, runtime) = (self.store.clone(), self.runtime.clone());
+        let (host, name) = (self.site.node.clone(), pool.to_owned());
         let list = move || {
-            let listed = runtime.block_on(store.volumes().list_of_pool(guid));
+            let listed = runtime.block_on(store.volumes().list_of_pool(&host, &name, guid));
             let listed = listed.map_err(Failure::kernel)?;
             Ok((
-                admitted_nodes(&listed.objects, guid),
+                admitted_nodes(&listed.objects, &host, (&name, guid)),
                 listed.unreadable.is_empty(),
             ))
         };
@@ -110,12 +111,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 }
 
 /// The labels of the nodes that use a volume of this pool over the network, or are about to.
-fn admitted_nodes(volumes: &[Volume], guid: u64) -> BTreeSet<String> {
-    let (guid, mut nodes) = (Some(guid.to_string()), BTreeSet::new());
-    for volume in volumes
-        .iter()
-        .filter(|volume| volume.status.pool_guid == guid)
-    {
+fn admitted_nodes(volumes: &[Volume], host: &str, pool: (&str, u64)) -> BTreeSet<String> {
+    let mut nodes = BTreeSet::new();
+    for volume in volumes.iter().filter(|v| v.is_in_pool(host, pool)) {
         let mapped = volume
             .status
             .mapped_initiators
@@ -130,4 +128,30 @@ fn admitted_nodes(volumes: &[Volume], guid: u64) -> BTreeSet<String> {
         nodes.extend(hosts.map(|host| names::node_of(host).to_owned()));
     }
     nodes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::conformance::{initiator, volume};
+
+    #[test]
+    fn a_volume_without_a_pool_guid_counts_where_its_spec_says() {
+        let volumes = [
+            ("moved-here", "b", "tank", Some("7")),
+            ("former-pool", "a", "tank", Some("8")),
+            ("no-guid-here", "a", "tank", None),
+            ("no-guid-there", "b", "tank", None),
+            ("no-guid-other-pool", "a", "fast", None),
+        ];
+        let volumes = volumes.map(|(node, host, pool, guid)| {
+            let mut used = volume(node);
+            (used.spec.owner_node, used.spec.pool) = (host.into(), pool.into());
+            used.status.pool_guid = guid.map(Into::into);
+            used.status.mapped_initiators = vec![initiator(node)];
+            used
+        });
+        let nodes = admitted_nodes(&volumes, "a", ("tank", 7));
+        assert_eq!(Vec::from_iter(nodes), ["moved-here", "no-guid-here"]);
+    }
 }

@@ -16,7 +16,7 @@ use crate::agent::host::continuity::{FenceRecord, LogDevices};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLocks;
 use crate::model::storage_node::{PoolProgress, PoolStatus};
-use crate::model::volume::Volume;
+use crate::model::volume::{Volume, reason};
 use crate::ops::{Locked as _, clock, threads};
 use crate::store::{self, Objects as _, Store};
 
@@ -163,7 +163,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             self.declare_pool_stale(pool, guid, &cause)?;
             // This removes the evidence, so it comes last.
             written = Some(self.write_next_count(pool, guid, jumped)?);
-        } else if self.declare_rolled_back(guid, &rewinds.of_datasets)? {
+        } else if self.declare_rolled_back(pool, guid, &rewinds.of_datasets)? {
             written = self.try_next_count(pool, guid, jumped);
         } else {
             has_declared = false;
@@ -239,24 +239,28 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 
     fn declare_pool_stale(&self, pool: &str, guid: u64, cause: &str) -> Result<(), Failure> {
         let listed = self.runtime.block_on(self.store.volumes().list());
-        let mut volumes = listed.map_err(Failure::kernel)?.objects;
+        let listed = listed.map_err(Failure::kernel)?;
+        let mut volumes = listed.objects;
         let incoming = Vec::from_iter(
             volumes
                 .iter()
                 .filter_map(|v| v.as_incoming_to(&self.site.node, pool)),
         );
-        volumes.retain(|volume| volume.status.pool_guid == Some(guid.to_string()));
+        volumes.retain(|volume| volume.is_in_pool(&self.site.node, (pool, guid)));
         // The counter of namespace IDs has gone back too, and an old mount would write to whatever gets its ID.
         let namespaces = volumes.iter().chain(&incoming).flat_map(Volume::namespaces);
         let used = namespaces
             .filter(|a| a.guest.is_none())
             .map(|a| a.nsid)
             .max();
-        let lowest = self
-            .host
-            .skip_namespace_ids(pool, guid, used.unwrap_or_default())?;
-        self.progress
-            .with(guid, |known| known.lowest_namespace_id = lowest);
+        // Otherwise each retry would use up more IDs.
+        if listed.unreadable.is_empty() {
+            let lowest = self
+                .host
+                .skip_namespace_ids(pool, guid, used.unwrap_or_default())?;
+            self.progress
+                .with(guid, |known| known.lowest_namespace_id = lowest);
+        }
         for volume in volumes {
             self.declare_stale_mounts(volume, cause)?;
         }
@@ -268,7 +272,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 return Err(does_not_finish(pool));
             }
         }
-        Ok(())
+        // Even a volume of another pool may be moving here.
+        check_readable(pool, listed.unreadable.first())
     }
 
     /// The progress of the pools that this host serves. Counters that are due rise in the background, for a later report.
@@ -322,6 +327,20 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             tracing::warn!(%error, pool, "the history of the pool, which shows rewinds, was not followed to its end: it is tried again");
         }
     }
+}
+
+/// Fails if there is an unreadable volume that may have lost writes in `pool`. The evidence then stays until its mounts can be ended.
+pub(super) fn check_readable(pool: &str, unreadable: Option<&String>) -> Result<(), Failure> {
+    let Some(name) = unreadable else {
+        return Ok(());
+    };
+    Err(Failure::transient(
+        reason::BUSY,
+        format!(
+            "pool {pool} has lost writes, and volume {name} may have stale mounts but cannot be read: run the version of zvolt that \
+             wrote it, or correct the object"
+        ),
+    ))
 }
 
 fn does_not_finish(pool: &str) -> Failure {

@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 
 use super::Reconciler;
+use super::progress::check_readable;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
-use crate::model::event;
 use crate::model::volume::Volume;
+use crate::model::{event, names};
 use crate::store::{Objects as _, Store, time};
 
 impl<S: Store, H: Host> Reconciler<S, H> {
@@ -22,22 +23,26 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Declares the mounts of these datasets stale, which were rolled back without an answer. Returns whether any of them is a volume.
     pub(super) fn declare_rolled_back(
         &self,
-        pool_guid: u64,
+        pool: &str,
+        guid: u64,
         datasets: &BTreeSet<String>,
     ) -> Result<bool, Failure> {
         if datasets.is_empty() {
             return Ok(false);
         }
         let listed = self.runtime.block_on(self.store.volumes().list());
-        let mut volumes = listed.map_err(Failure::kernel)?.objects;
+        let listed = listed.map_err(Failure::kernel)?;
+        let mut volumes = listed.objects;
         volumes.retain(|volume| {
-            volume.status.pool_guid == Some(pool_guid.to_string())
-                && datasets.contains(&volume.dataset())
+            volume.is_in_pool(&self.site.node, (pool, guid)) && datasets.contains(&volume.dataset())
         });
         for volume in &volumes {
             self.warn_local_pods(volume);
             self.declare_stale_mounts(volume.clone(), &cause(volume))?;
         }
+        let mut handles = datasets.iter().map(|d| names::handle_of_any_dataset(d));
+        let unreadable = handles.find(|handle| listed.unreadable.contains(handle));
+        check_readable(pool, unreadable.as_ref())?;
         Ok(!volumes.is_empty())
     }
 

@@ -363,6 +363,49 @@ fn rule_14_a_rollback_while_no_agent_runs_ends_the_mounts_of_its_volume() {
     }
 }
 
+/// Starts an agent that first checks the pool while the Volume is damaged. The old mount must end once it is whole.
+fn lose_writes_of_a_damaged_volume(is_unreadable: bool) {
+    for is_rollback in [false, true] {
+        let mut agent = published_for(false);
+        let old = admission(&agent);
+        match is_rollback {
+            true => roll_back(&agent),
+            false => come_back_with(&agent, Some(4), LogDevices::Working),
+        }
+        let store = agent.store.clone();
+        match is_unreadable {
+            true => *store.volumes.unreadable.lock().unwrap() = Some("v".into()),
+            false => store.volumes.change("v", |v| v.status.pool_guid = None),
+        }
+        agent.restart();
+        let checked = agent.reconciler.check_progress("tank", 77);
+        *store.volumes.unreadable.lock().unwrap() = None;
+        start_and_check_the_pool(&mut agent);
+        assert_ne!(admission(&agent).nsid, old.nsid, "{is_rollback}");
+        assert_eq!(checked.is_err(), is_unreadable);
+    }
+}
+
+#[test]
+fn rule_14_a_loss_of_writes_waits_for_a_volume_that_cannot_be_read() {
+    lose_writes_of_a_damaged_volume(true);
+}
+
+#[test]
+fn rule_14_a_loss_of_writes_reaches_a_volume_without_a_pool_guid() {
+    lose_writes_of_a_damaged_volume(false);
+}
+
+#[test]
+fn rule_14_a_volume_that_cannot_be_read_saves_no_stale_mount_of_another() {
+    let mut agent = published_for(false);
+    come_back_with(&agent, Some(4), LogDevices::Working);
+    *agent.store.volumes.unreadable.lock().unwrap() = Some("other".into());
+    agent.restart();
+    agent.reconciler.check_progress("tank", 77).unwrap_err();
+    assert!(current(&agent).condition(STALE_CONDITION).is_some());
+}
+
 #[test]
 fn a_rollback_under_an_older_release_or_of_another_dataset_ends_no_mount() {
     for (progress, dataset) in [(None, "tank/csi/block/v"), (Some(5), "tank/other/v")] {

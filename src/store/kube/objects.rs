@@ -123,16 +123,30 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
         Ok(list_of(self.endpoint.list_items(&Scope::All).await?.0))
     }
 
-    async fn list_of_pool(&self, guid: u64) -> Result<ObjectList<T>, Error> {
-        let (mut items, _) = match self.endpoint.list_items(&Scope::Pool(guid)).await {
+    async fn list_of_pool(
+        &self,
+        host: &str,
+        pool: &str,
+        guid: u64,
+    ) -> Result<ObjectList<T>, Error> {
+        let endpoint = &self.endpoint;
+        let by_guid_or_host = async {
+            let (mut items, _) = endpoint.list_items(&Scope::Pool(guid)).await?;
+            items.extend(endpoint.list_items(&Scope::of_host(host)).await?.0);
+            Ok(items)
+        };
+        let mut items = match by_guid_or_host.await {
             // The server cannot select them.
-            Err(Error::Refused { code: 400, .. }) => self.endpoint.list_items(&Scope::All).await?,
+            Err(Error::Refused { code: 400, .. }) => endpoint.list_items(&Scope::All).await?.0,
             listed => listed?,
         };
         // The caller could not tell the pool of an unreadable object.
         items.retain(|_, item| {
-            let unreadable = item.parsed.as_ref().err();
-            unreadable.is_none_or(|object| object["status"]["poolGUID"] == *guid.to_string())
+            item.parsed.as_ref().err().is_none_or(|object| {
+                let spec = &object["spec"];
+                (spec["ownerNode"] == host && spec["pool"] == pool)
+                    || object["status"]["poolGUID"] == *guid.to_string()
+            })
         });
         Ok(list_of(items))
     }
@@ -470,17 +484,25 @@ mod tests {
     use crate::model::volume::{MAPPED_INITIATORS, Volume};
     use crate::store::conformance::{initiator, unreadable_status, volume};
 
-    /// As with Kubernetes 1.30. An unreadable Volume keeps its pool from moving.
+    /// The server cannot select them, as with Kubernetes 1.30.
     #[tokio::test]
-    async fn a_list_of_a_pool_has_no_unreadable_volume_of_another_even_if_the_server_cannot_select()
-    {
-        let items =
-            [("here", Some("7")), ("there", Some("8")), ("new", None)].map(|(name, guid)| {
-                let mut odd = object(name, name, "1");
-                odd["status"] = unreadable_status();
-                odd["status"]["poolGUID"] = guid.into();
-                odd
-            });
+    async fn unreadable_volumes_count_only_for_their_own_pool() {
+        let items = [
+            ("here", "a", "tank", Some("7")),
+            ("moved-here", "b", "tank", Some("7")),
+            ("there", "b", "tank", Some("8")),
+            ("no-guid-here", "a", "tank", None),
+            ("no-guid-there", "b", "tank", None),
+            ("no-guid-other-pool", "a", "fast", None),
+        ];
+        let items = items.map(|(name, host, pool, guid)| {
+            let mut odd = object(name, name, "1");
+            odd["spec"]["ownerNode"] = host.into();
+            odd["spec"]["pool"] = pool.into();
+            odd["status"] = unreadable_status();
+            odd["status"]["poolGUID"] = guid.into();
+            odd
+        });
         let service = tower::service_fn(move |request: Request<kube::client::Body>| {
             let (code, body) = match request.uri().to_string().contains("fieldSelector") {
                 true => (400, json!({"status": "Failure", "code": 400})),
@@ -490,7 +512,8 @@ mod tests {
             ready(Response::builder().status(code).body(body))
         });
         let volumes = KubeObjects::<Volume>::new(&Client::new(service, "ns"), "ns");
-        assert_eq!(volumes.list_of_pool(7).await.unwrap().unreadable, ["here"]);
+        let listed = volumes.list_of_pool("a", "tank", 7).await.unwrap();
+        assert_eq!(listed.unreadable, ["here", "moved-here", "no-guid-here"]);
     }
 
     /// An older controller must not drop what a newer agent has written.

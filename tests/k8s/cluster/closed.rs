@@ -1,9 +1,13 @@
 //! The keys of a node end with its Node object.
 
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use zvolt::store::conformance::unreadable_status;
 use zvolt_lab::Vm;
 use zvolt_lab::wait::Wait;
 
-use super::fixture::Cluster;
+use super::fixture::{Cluster, driver_objects};
 use crate::fixture::machines::lab;
 
 /// How a node is connected to storage0, as its root user can read it in sysfs.
@@ -88,6 +92,39 @@ fn closed_the_key_of_a_deleted_node_is_refused_also_when_its_name_is_used_again(
     };
     assert!(!renamed.connects_from(other), "under the new node's names");
     volume.unmount_and_detach("node0");
+    volume.delete();
+    cluster.assert_clean();
+}
+
+#[test]
+fn slow_closed_a_deleted_node_keeps_its_key_for_a_volume_that_cannot_be_read() {
+    let cluster = Cluster::fresh();
+    let [node, other] = ["node0", "node1"].map(|name| cluster.vm(name));
+    other.ok("systemctl stop zvolt").unwrap();
+    let volume = cluster.create("pvc-odd");
+    volume.attach_and_mount("node0");
+    let (login, writer) = (Login::of(node), volume.writer("node0"));
+    let target = driver_objects(&format!("volumes/{}/status", volume.id));
+    let set_status = |status| cluster.objects.patch(&target, &json!({ "status": status }));
+    set_status(unreadable_status());
+    // Then only its spec says where it is.
+    set_status(json!({"poolGUID": null}));
+
+    cluster.objects.delete_and_wait("/api/v1/nodes/node0");
+    let end = Instant::now() + Duration::from_secs(20);
+    while Instant::now() < end {
+        writer.wait_for_progress().unwrap();
+    }
+    set_status(json!({"filesystemUUID": null}));
+    let guid = |volume: &Value| volume["status"]["poolGUID"].as_str().map(drop);
+    cluster.objects.wait_for(&target, "in its pool again", guid);
+    writer.finish_and_check(lab()).unwrap();
+    assert!(login.connects_from(other));
+
+    volume.unmount_and_detach("node0");
+    Wait::seconds(90)
+        .every_ms(1000)
+        .until("the key is refused", || !login.connects_from(other));
     volume.delete();
     cluster.assert_clean();
 }

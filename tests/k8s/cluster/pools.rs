@@ -83,6 +83,8 @@ fn slow_a_pool_stays_while_one_of_its_volumes_cannot_be_read() {
     writer.wait_for_progress().unwrap();
     pair.agents[0].stop().unwrap();
     set_status(unreadable_status());
+    // Then only its spec says where it is.
+    set_status(serde_json::json!({"poolGUID": null}));
     pair.agents[0].start().unwrap();
     pair.try_move_to("storage1", 1).unwrap_err();
     let is_refused = || has_event(&format!("volume {} cannot be read", volume.id));

@@ -18,6 +18,8 @@ pub(crate) struct Kind<T> {
     objects: Mutex<BTreeMap<String, T>>,
     /// How many of the next calls of `list` fail.
     pub(crate) lists_to_fail: Mutex<u32>,
+    /// The object that `list` reports as unreadable.
+    pub(crate) unreadable: Mutex<Option<String>>,
     /// Records each write as an act, so that the agent can be killed before it.
     host: SimHost,
 }
@@ -38,6 +40,7 @@ impl MemoryStore {
             Kind {
                 objects: Mutex::default(),
                 lists_to_fail: Mutex::default(),
+                unreadable: Mutex::default(),
                 host: host.clone(),
             }
         }
@@ -166,9 +169,12 @@ impl<T: Object> Objects<T> for Kind<T> {
                 problem: "connection refused".into(),
             });
         }
+        let unreadable = Vec::from_iter(self.unreadable.lock().unwrap().clone());
+        let mut objects = self.all();
+        objects.retain(|object| !unreadable.contains(&object.metadata().name));
         Ok(ObjectList {
-            objects: self.all(),
-            unreadable: Vec::new(),
+            objects,
+            unreadable,
         })
     }
 

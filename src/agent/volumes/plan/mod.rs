@@ -131,7 +131,8 @@ fn plan_with(
     if volume.is_imported() && !volume.status.was_ready {
         return Ok(Plan::Nothing);
     }
-    let is_settled = status::is_ready(volume) && status::is_current(volume);
+    let is_settled =
+        status::is_ready(volume) && status::is_current(volume) && volume.status.pool_guid.is_some();
     if is_settled
         && export.is_converged()
         && !seen.must_check_write_cache
@@ -146,6 +147,10 @@ fn plan_with(
         return restored::plan(volume, storage, site);
     }
     let (pool, dataset) = preconditions::check_storage(volume, storage, site)?;
+    // An edit by hand may have dropped the pool's GUID. A share cannot be exported without it, and no volume follows its pool.
+    if let Some(step) = delete::record_pool(volume, pool).filter(|_| volume.status.was_ready) {
+        return Ok(Plan::Run(operation::CONVERGE, vec![step]));
+    }
     if let Err(failure) = preconditions::check_unlocked(dataset, site) {
         if !volume.is_encrypted() {
             return Err(failure);

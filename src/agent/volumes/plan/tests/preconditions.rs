@@ -108,3 +108,16 @@ fn a_volume_that_recovers_becomes_ready_again() {
     assert_eq!(written(&volume, &now).state, State::Ready);
     assert_eq!(written(&volume, &now).conditions[0].status, "True");
 }
+
+#[test]
+fn a_lost_pool_guid_is_written_again_if_the_dataset_is_the_volumes_own() {
+    let whole = ready(&["node0"], &["node0"]);
+    let mut edited = whole.clone();
+    edited.status.pool_guid = None;
+    let mut found = storage(Some(dataset()));
+    let with = |found: &Storage| seen(Some(exported(&["node0"])), Some(found.clone()));
+    assert_eq!(written(&edited, &with(&found)), whole.status);
+
+    found.pool.as_mut().unwrap().guid += 1;
+    assert!(plan(&edited, &with(&found), &site()).is_err());
+}
