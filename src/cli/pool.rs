@@ -151,11 +151,12 @@ async fn print_pools(store: &impl Store, output: Output) -> Result<()> {
 async fn declare_caches_lost(store: &impl Store, lost: &CachesLost) -> Result<()> {
     let pool = find(store.pools().list().await?.objects, &lost.pool)?;
     let cause = format!("the caches of pool {} were declared lost", pool.status.name);
+    let guid = pool.spec.pool_guid.parse()?;
     let listed = store.volumes().list().await?;
     let mut rows = Vec::new();
     for volume in listed.objects {
         let incoming = volume.as_incoming_to(&pool.status.node, &pool.status.name);
-        if volume.status.pool_guid.as_ref() != Some(&pool.spec.pool_guid) && incoming.is_none() {
+        if !volume.is_in_pool(pool.last_host(), (&pool.status.name, guid)) && incoming.is_none() {
             continue;
         }
         for host in &volume.status.published_initiators {
@@ -292,7 +293,34 @@ fn check_target(pool: &Pool, hosts: &[StorageNode], to: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use clap::{Command, FromArgMatches as _};
+
     use super::*;
+    use crate::model::write_cache::STALE_CONDITION;
+    use crate::store::dir::DirStore;
+    use crate::store::{conformance, full};
+
+    #[tokio::test]
+    async fn a_loss_that_is_declared_before_the_import_reaches_a_volume_without_a_pool_guid() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = DirStore::open(dir.path()).unwrap();
+        let (pools, volumes) = (store.pools(), store.volumes());
+        let mut volume = volumes.create(conformance::volume("v")).await.unwrap();
+        let pool = Pool::new("7", &volume.spec.owner_node);
+        let mut pool = pools.create(pool).await.unwrap();
+        pool.status.name.clone_from(&volume.spec.pool);
+        pools.update_status(pool).await.unwrap();
+        volume.status = full::volume("v").status;
+        volume.status.pool_guid = None;
+        volumes.update_status(volume).await.unwrap();
+
+        let command = CachesLost::augment_args(Command::new("caches-lost"));
+        let matches = command.get_matches_from(["caches-lost", "7", "--yes"]);
+        let lost = CachesLost::from_arg_matches(&matches).unwrap();
+        declare_caches_lost(&store, &lost).await.unwrap();
+        let declared = volumes.get("v").await.unwrap().unwrap();
+        assert!(declared.condition(STALE_CONDITION).is_some());
+    }
 
     #[test]
     fn a_pool_is_not_moved_to_a_host_that_cannot_serve_it() {

@@ -134,7 +134,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                     "is used by a pod that has it by the address of this host, not that of the pool",
                 );
             }
-            // The next host finds its volumes by that GUID.
+            // An older agent on the next host would find its volumes only by that GUID.
             if volume.status.pool_guid.is_none() && !volume.status.published_initiators.is_empty() {
                 return Err(Failure::transient(
                     reason::BUSY,
@@ -184,6 +184,16 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let name = pool.to_owned();
         let found = self.blocking(move |this| this.host.pool(&name)).await?;
         let guid = found.map_or(0, |found| found.guid);
+        let name = pool.to_owned();
+        let complete = self.blocking(move |this| {
+            for volume in &mut volumes {
+                if this.has_come_without_guid(volume, &name, guid) {
+                    volume.status.pool_guid = Some(guid.to_string());
+                }
+            }
+            Ok(volumes)
+        });
+        let mut volumes = complete.await?;
         volumes.retain(|volume| self.is_in_pool(volume, pool, guid));
         let mut volumes: Vec<Arc<Volume>> = volumes.into_iter().map(Arc::new).collect();
         let name = pool.to_owned();

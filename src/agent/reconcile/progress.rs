@@ -13,6 +13,7 @@ use zvolt_kernel::zfs::Counts;
 use super::{DEADLINE, Reconciler};
 use crate::agent::host::Host;
 use crate::agent::host::continuity::{FenceRecord, LogDevices};
+use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLocks;
 use crate::model::storage_node::{PoolProgress, PoolStatus};
@@ -241,11 +242,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let listed = self.runtime.block_on(self.store.volumes().list());
         let listed = listed.map_err(Failure::kernel)?;
         let mut volumes = listed.objects;
-        let incoming = Vec::from_iter(
+        let mut incoming = Vec::from_iter(
             volumes
                 .iter()
                 .filter_map(|v| v.as_incoming_to(&self.site.node, pool)),
         );
+        incoming.extend(volumes.extract_if(.., |v| self.has_come_without_guid(v, pool, guid)));
         volumes.retain(|volume| volume.is_in_pool(&self.site.node, (pool, guid)));
         // The counter of namespace IDs has gone back too, and an old mount would write to whatever gets its ID.
         let namespaces = volumes.iter().chain(&incoming).flat_map(Volume::namespaces);
@@ -266,14 +268,20 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
         // Nodes may already have written to a volume that is moving here, but only its old host may write its status.
         for volume in incoming {
-            self.record_stale_mounts(&volume, cause);
-            let deadline = clock::now() + DEADLINE;
-            if self.host.await_ended(&volume.dataset(), deadline) != FenceRecord::Written {
-                return Err(does_not_finish(pool));
-            }
+            self.declare_in_dataset(&volume, cause)?;
         }
         // Even a volume of another pool may be moving here.
         check_readable(pool, listed.unreadable.first())
+    }
+
+    /// Declares stale mounts in the dataset of a volume whose status this host may not write.
+    pub(super) fn declare_in_dataset(&self, volume: &Volume, cause: &str) -> Result<(), Failure> {
+        self.record_stale_mounts(volume, cause);
+        let deadline = clock::now() + DEADLINE;
+        match self.host.await_ended(&volume.dataset(), deadline) {
+            FenceRecord::Written => Ok(()),
+            _ => Err(does_not_finish(pool_of(&volume.dataset()))),
+        }
     }
 
     /// The progress of the pools that this host serves. Counters that are due rise in the background, for a later report.

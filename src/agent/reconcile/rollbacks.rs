@@ -33,17 +33,27 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let listed = self.runtime.block_on(self.store.volumes().list());
         let listed = listed.map_err(Failure::kernel)?;
         let mut volumes = listed.objects;
-        volumes.retain(|volume| {
-            volume.is_in_pool(&self.site.node, (pool, guid)) && datasets.contains(&volume.dataset())
-        });
-        for volume in &volumes {
-            self.warn_local_pods(volume);
-            self.declare_stale_mounts(volume.clone(), &cause(volume))?;
+        volumes.retain(|volume| datasets.contains(&volume.dataset()));
+        let mut has_declared = false;
+        for volume in volumes {
+            if volume.is_in_pool(&self.site.node, (pool, guid)) {
+                self.warn_local_pods(&volume);
+                self.declare_stale_mounts(volume.clone(), &cause(&volume))?;
+                has_declared = true;
+            } else if self.has_come_without_guid(&volume, pool, guid) {
+                self.declare_in_dataset(&volume, &cause(&volume))?;
+                has_declared = true;
+            }
         }
-        let mut handles = datasets.iter().map(|d| names::handle_of_any_dataset(d));
-        let unreadable = handles.find(|handle| listed.unreadable.contains(handle));
-        check_readable(pool, unreadable.as_ref())?;
-        Ok(!volumes.is_empty())
+        // Replicas and backups have the name of their volume, but no mounts.
+        let was_rolled_back = |handle: &&String| {
+            datasets.iter().any(|dataset| {
+                names::is_dataset_of(dataset, pool, handle)
+                    || names::import_handle(dataset).as_ref() == Some(handle)
+            })
+        };
+        check_readable(pool, listed.unreadable.iter().find(was_rolled_back))?;
+        Ok(has_declared)
     }
 
     fn warn_local_pods(&self, volume: &Volume) {

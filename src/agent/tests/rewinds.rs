@@ -396,6 +396,28 @@ fn rule_14_a_loss_of_writes_reaches_a_volume_without_a_pool_guid() {
     lose_writes_of_a_damaged_volume(false);
 }
 
+/// After a takeover, the controller names the new host only when that has checked the pool.
+#[test]
+fn rule_14_a_loss_of_writes_reaches_a_volume_that_has_come_without_a_pool_guid() {
+    for is_rollback in [false, true] {
+        let mut agent = published_for(false);
+        let old = admission(&agent);
+        match is_rollback {
+            true => roll_back(&agent),
+            false => come_back_with(&agent, Some(4), LogDevices::Working),
+        }
+        let (store, here) = (agent.store.clone(), current(&agent).spec.owner_node);
+        store.volumes.change("v", |v| {
+            (v.status.pool_guid, v.spec.owner_node) = (None, "previous".into());
+        });
+        agent.restart();
+        agent.reconciler.check_progress("tank", 77).unwrap();
+        store.volumes.change("v", |v| v.spec.owner_node = here);
+        start_and_check_the_pool(&mut agent);
+        assert_ne!(admission(&agent).nsid, old.nsid, "{is_rollback}");
+    }
+}
+
 #[test]
 fn rule_14_a_volume_that_cannot_be_read_saves_no_stale_mount_of_another() {
     let mut agent = published_for(false);
@@ -404,6 +426,18 @@ fn rule_14_a_volume_that_cannot_be_read_saves_no_stale_mount_of_another() {
     agent.restart();
     agent.reconciler.check_progress("tank", 77).unwrap_err();
     assert!(current(&agent).condition(STALE_CONDITION).is_some());
+}
+
+#[test]
+fn the_rollback_of_a_copy_does_not_wait_for_a_volume_that_cannot_be_read() {
+    let mut agent = published_for(false);
+    let copies = ["tank/csi/replicas/odd", "tank/backup/csi/block/odd"];
+    let mut pool = agent.host.continuity.lock().unwrap();
+    (pool.progress, pool.rewinds.of_datasets) = (Some(5), copies.map(Into::into).into());
+    drop(pool);
+    *agent.store.volumes.unreadable.lock().unwrap() = Some("odd".into());
+    agent.restart();
+    agent.reconciler.check_progress("tank", 77).unwrap();
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use zvolt::store::conformance::unreadable_status;
 use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
@@ -10,7 +10,7 @@ use zvolt_lab::chart::NAMESPACE;
 use zvolt_lab::fleet::{Member, REMOVE_EXPORTS};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 
-use super::adopt::ADMIN;
+use super::adopt::{ADMIN, install_admin_kubeconfig};
 use super::fixture::{FS, Volume, driver_objects};
 use super::pair::{
     ADDRESS, MAPPED, POOL, Pair, fail_disk, has_address, has_event, pool_object, restore_disk,
@@ -70,21 +70,22 @@ fn fail_a_move(pair: &Pair) {
     user.wait().unwrap();
 }
 
+fn set_status(volume: &Volume<'_>, status: &Value) {
+    let target = driver_objects(&format!("volumes/{}/status", volume.id));
+    let patch = json!({ "status": status });
+    block_on(async { Api::new().await.send("PATCH", &target, &patch).await });
+}
+
 /// The next host could not export that volume, so its pods would fail.
 #[test]
 fn slow_a_pool_stays_while_one_of_its_volumes_cannot_be_read() {
     let pair = Pair::new(|agent| agent);
     let (volume, writer) = pair.write_to("pvc-odd", SHARED);
-    let target = driver_objects(&format!("volumes/{}/status", volume.id));
-    let set_status = |status: Value| {
-        let patch = serde_json::json!({ "status": status });
-        block_on(async { Api::new().await.send("PATCH", &target, &patch).await });
-    };
     writer.wait_for_progress().unwrap();
     pair.agents[0].stop().unwrap();
-    set_status(unreadable_status());
+    set_status(&volume, &unreadable_status());
     // Then only its spec says where it is.
-    set_status(serde_json::json!({"poolGUID": null}));
+    set_status(&volume, &json!({"poolGUID": null}));
     pair.agents[0].start().unwrap();
     pair.try_move_to("storage1", 1).unwrap_err();
     let is_refused = || has_event(&format!("volume {} cannot be read", volume.id));
@@ -94,11 +95,48 @@ fn slow_a_pool_stays_while_one_of_its_volumes_cannot_be_read() {
     writer.wait_for_progress().unwrap();
     assert!(is_refused(), "{}", pair.logs());
 
-    set_status(serde_json::json!({"filesystemUUID": null}));
+    set_status(&volume, &json!({"filesystemUUID": null}));
     pair.wait_for_host("storage1");
     writer.finish_and_check(lab()).unwrap();
     volume.unmount_and_detach("node0");
     volume.delete();
+}
+
+/// A takeover cannot wait as a move does, because all other volumes of the pool would hang meanwhile.
+#[test]
+fn slow_outage_a_takeover_loses_no_confirmed_write_of_a_damaged_volume() {
+    let pair = Pair::new(Member::taking_over);
+    let (odd, odd_writer) = pair.write_to("pvc-odd", FS);
+    let without_guid =
+        [("pvc-ext4", FS), ("pvc-nfs", SHARED)].map(|(name, fs_type)| pair.write_to(name, fs_type));
+    odd_writer.wait_for_progress().unwrap();
+    pair.agents[0].stop().unwrap();
+    set_status(&odd, &unreadable_status());
+    for (volume, _) in &without_guid {
+        set_status(volume, &json!({"poolGUID": null}));
+    }
+    pair.agents[0].vm().kill().unwrap();
+    pair.wait_for_host("storage1");
+    pair.restart(0);
+    for (volume, writer) in without_guid {
+        writer.finish_and_check(lab()).unwrap();
+        volume.unmount_and_detach("node0");
+        volume.delete();
+    }
+
+    let written = odd_writer.wait_for_failure().unwrap();
+    set_status(&odd, &json!({"filesystemUUID": null}));
+    let second = pair.agents[1].vm();
+    install_admin_kubeconfig(second);
+    let adopt = format!(
+        "zvolt adopt --node-id storage1 --namespace {NAMESPACE} --kubeconfig {ADMIN} --yes"
+    );
+    second.ok(&adopt).unwrap();
+    odd.unmount_and_detach("node0");
+    odd.attach_and_mount("node0");
+    written.check(lab().vm("node0"), &odd.target()).unwrap();
+    odd.unmount_and_detach("node0");
+    odd.delete();
 }
 
 /// The fence waits, because its node also has a request that hangs in another pool.
@@ -216,7 +254,7 @@ fn slow_a_move_that_fails_and_a_pool_that_is_suspended_cost_the_pods_nothing() {
 
     // A report of the other host that the disks contradict changes nothing.
     pair.agents[1].stop().unwrap();
-    let report = serde_json::json!({"status": {"standby": [], "pools": [
+    let report = json!({"status": {"standby": [], "pools": [
         {"name": POOL, "guid": pool_object()["spec"]["poolGUID"], "health": "ONLINE", "tenure": 9},
     ]}});
     pair.move_to("storage0");
