@@ -11,6 +11,7 @@ use zvolt_proto::access::VolumeIo;
 
 use super::collected_pools::CollectedPools;
 use super::connections::Sampler;
+use super::dataset_changes::UnreadVolumes;
 use super::metrics::{CacheModes, Pools, SharedThreads};
 use super::movable_pools::MovablePools;
 use super::port_hold::PortHolds;
@@ -295,6 +296,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             port_holds: PortHolds::default(),
             next_key_try: None,
             rechecks: Rechecks::default(),
+            unread_volumes: UnreadVolumes::new(),
             sampler: None,
             await_pools: self.config.await_pools,
             parallel,

@@ -4,6 +4,7 @@ pub(super) mod agent;
 mod collected_pools;
 mod connections;
 mod controller_range;
+mod dataset_changes;
 mod forgotten_pools;
 mod key_wait;
 pub(super) mod metrics;
@@ -27,6 +28,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use self::collected_pools::{CollectedPools, Search};
 use self::connections::{Admitted, Sampler};
+use self::dataset_changes::UnreadVolumes;
 use self::key_wait::KEY_RETRY_INTERVAL;
 use self::metrics::{CacheModes, count_cache_modes};
 use self::movable_pools::{MovablePools, PoolOutcome};
@@ -35,7 +37,6 @@ use self::queue::Queue;
 use self::rechecks::Rechecks;
 use self::report_schedule::ReportSchedule;
 use crate::agent::host::Host;
-use crate::agent::host::dataset::pool_of;
 use crate::agent::host::machine::HostEvent;
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::agent::reconcile::error::{Error, ReconcileError};
@@ -81,6 +82,7 @@ struct AgentLoop<S, H> {
     /// When to retry the volumes whose key is missing.
     next_key_try: Option<Instant>,
     rechecks: Rechecks,
+    unread_volumes: UnreadVolumes,
     /// Samples the nodes' connections; `None` unless connection reporting is enabled.
     sampler: Option<Sampler>,
     /// How long start-up holds the ports for volumes that it cannot export yet, if other volumes wait for these ports.
@@ -104,9 +106,13 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 if let Some(name) = event.removed() {
                     // If the volume was imported, update its VolumeImport to show that the volume is gone.
                     self.imports.reconcile_where(|import| import.status.volume_ref == name);
+                    self.unread_volumes.remove(name);
                 }
                 if event.stored().is_some_and(Volume::has_dead_mount) {
                     self.report_within(report_schedule::SOON);
+                }
+                if let Some(volume) = event.stored() {
+                    self.note_waiting_changes(volume);
                 }
                 let effects = self.volumes.handle(event)?;
                 self.apply_effects(&effects);
@@ -188,18 +194,8 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 self.reconciler.trash.add_candidate(dataset);
                 self.report_within(report_schedule::PERIOD);
             }
-            HostEvent::SyncRelaxed(dataset) => {
-                self.recheck(dataset, Reconciler::note_sync_relaxed);
-            }
-            HostEvent::RolledBack(dataset) => {
-                // Any dataset may be imported later, and the next agent must not end its new mounts.
-                self.reconciler
-                    .progress
-                    .request_rise(Some(pool_of(dataset)));
-                if self.recheck(dataset, Reconciler::note_rolled_back) {
-                    self.report_within(report_schedule::SOON);
-                }
-            }
+            HostEvent::SyncRelaxed(dataset) => self.handle_sync_relaxed(dataset),
+            HostEvent::RolledBack(dataset) => self.handle_rollback(dataset),
             // These come in bursts, so the work waits for the report.
             HostEvent::Missed => {
                 self.rechecks.note_gap();
@@ -254,23 +250,6 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         if let Some(sampler) = &mut self.sampler {
             sampler.sample(admitted);
         }
-    }
-
-    /// Notes a change that somebody has made to a dataset, and reconciles its volume. Returns whether it has one.
-    fn recheck(&mut self, dataset: &str, note: fn(&Reconciler<S, H>, &Volume)) -> bool {
-        self.report_within(report_schedule::PERIOD);
-        let name = names::handle_of_any_dataset(dataset);
-        if let Some(volume) = self.volumes.latest(&name)
-            && volume.spec.owner_node == self.reconciler.site.node
-            && volume.dataset() == dataset
-            && volume.status.was_ready
-        {
-            note(&self.reconciler, volume);
-            self.volumes
-                .reconcile_where(|volume| volume.metadata.name == name);
-            return true;
-        }
-        false
     }
 
     /// Handles the side effects of one object's reconcile.

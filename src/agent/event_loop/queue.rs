@@ -198,6 +198,11 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         self.trackers.get(name)?.latest()
     }
 
+    /// Like [`Self::latest`], but also while the store does not answer.
+    pub(crate) fn last_read(&self, name: &str) -> Option<&T> {
+        self.trackers.get(name)?.last_read()
+    }
+
     /// The newest known states of all objects.
     pub(crate) fn all(&self) -> impl Iterator<Item = &T> {
         self.trackers.values().filter_map(Tracker::latest)

@@ -26,6 +26,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
     pub(crate) async fn start(&mut self, prepare_pool: Option<&str>) -> Result<(), Error> {
         let listed = list_when_reachable(self.reconciler.store.volumes()).await?;
         let has_volumes = !listed.objects.is_empty() || !listed.unreadable.is_empty();
+        for name in &listed.unreadable {
+            self.unread_volumes.insert(name.clone(), BTreeSet::new());
+        }
         self.list_forgotten_pools().await;
         let node = &self.reconciler.site.node;
         // The volumes of a pool that has just moved here may still name the previous host.

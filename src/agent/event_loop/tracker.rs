@@ -25,6 +25,8 @@ pub(crate) struct Tracker<T> {
     uid: String,
     /// The newest known state; `None` when it could not be read.
     object: Option<Arc<T>>,
+    /// The state before the last reconciles failed to read it; `None` unless they did.
+    outdated: Option<Arc<T>>,
     /// Versions that were read or written and that the watch has not delivered yet, oldest first.
     undelivered: Vec<String>,
     /// The version of an event that may be older or newer than `object`. If set, the next reconcile reads the object from the store.
@@ -64,6 +66,7 @@ impl<T: Object> Tracker<T> {
             id,
             uid: object.metadata().uid.clone(),
             object: Some(object.clone()),
+            outdated: None,
             undelivered: Vec::new(),
             unordered: None,
             is_running: false,
@@ -82,6 +85,11 @@ impl<T: Object> Tracker<T> {
     /// The newest known state; `None` when it could not be read.
     pub(crate) fn latest(&self) -> Option<&T> {
         self.object.as_deref()
+    }
+
+    /// The newest state that was ever read; `None` when the object is gone. The store may have a newer one.
+    pub(crate) fn last_read(&self) -> Option<&T> {
+        self.latest().or(self.outdated.as_deref())
     }
 
     /// Whether a reconcile has found that the object no longer exists.
@@ -159,6 +167,8 @@ impl<T: Object> Tracker<T> {
             self.undelivered.drain(..=at);
         }
         self.is_gone = outcome.object.is_none() && !outcome.retry;
+        let before = self.object.take().or(self.outdated.take());
+        self.outdated = before.filter(|_| outcome.object.is_none() && !self.is_gone);
         self.object = outcome.object;
         let mut next = Next::Nothing;
         for event in std::mem::take(&mut self.queued) {
