@@ -18,14 +18,17 @@ use crate::error::SysError;
 pub struct CloseWatch(OwnedFd);
 
 impl CloseWatch {
-    /// Starts to watch the node `device`. Earlier closes are not reported.
+    /// Starts to watch the node `device`. Earlier closes are not reported. Nor is any close if the node is gone: a device can be removed
+    /// while it is open.
     pub fn of(device: &Path) -> Result<Self, SysError> {
         let failed = |call, errno| SysError::os(call, device.display(), errno);
         let flags = CreateFlags::CLOEXEC | CreateFlags::NONBLOCK;
         let fd = inotify::init(flags).map_err(|e| failed("inotify_init1", e))?;
         let closes = WatchFlags::CLOSE_WRITE | WatchFlags::CLOSE_NOWRITE;
-        inotify::add_watch(&fd, device, closes).map_err(|e| failed("inotify_add_watch", e))?;
-        Ok(Self(fd))
+        match inotify::add_watch(&fd, device, closes) {
+            Ok(_) | Err(rustix::io::Errno::NOENT) => Ok(Self(fd)),
+            Err(errno) => Err(failed("inotify_add_watch", errno)),
+        }
     }
 
     /// Waits at most `timeout` for the next close. The kernel sends the event just before it
@@ -63,5 +66,14 @@ mod tests {
         drop(opened);
         closings.wait(Duration::from_secs(60)).unwrap();
         assert!(begin.elapsed() < Duration::from_secs(60));
+    }
+
+    #[test]
+    fn a_wait_for_a_node_that_is_gone_ends_at_its_time_limit() {
+        let folder = tempfile::tempdir().unwrap();
+        let closings = CloseWatch::of(&folder.path().join("nvme0n1")).unwrap();
+        let begin = Instant::now();
+        closings.wait(Duration::from_millis(30)).unwrap();
+        assert!(begin.elapsed() >= Duration::from_millis(30));
     }
 }
