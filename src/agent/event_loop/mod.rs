@@ -105,7 +105,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             event = self.volumes.next_event() => {
                 if let Some(name) = event.removed() {
                     // If the volume was imported, update its VolumeImport to show that the volume is gone.
-                    self.imports.reconcile_where(|import| import.status.volume_ref == name);
+                    // The status cannot tell: the reconcile that writes it may still be running.
+                    let is_its_dataset = |path: &str| names::import_handle(path).as_deref() == Some(name);
+                    self.imports.reconcile_where(|import| is_its_dataset(&import.spec.backend_path));
                     self.unread_volumes.remove(name);
                 }
                 if event.stored().is_some_and(Volume::has_dead_mount) {
