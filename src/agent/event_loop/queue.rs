@@ -426,6 +426,7 @@ mod tests {
         queue.handle_finished(Outcome {
             name: "v".into(),
             object: None,
+            outdated: None,
             versions: Vec::new(),
             retry: false,
             effects: Effects::default(),

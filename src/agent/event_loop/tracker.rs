@@ -168,7 +168,10 @@ impl<T: Object> Tracker<T> {
         }
         self.is_gone = outcome.object.is_none() && !outcome.retry;
         let before = self.object.take().or(self.outdated.take());
-        self.outdated = before.filter(|_| outcome.object.is_none() && !self.is_gone);
+        self.outdated = outcome
+            .outdated
+            .or(before)
+            .filter(|_| outcome.object.is_none() && !self.is_gone);
         self.object = outcome.object;
         let mut next = Next::Nothing;
         for event in std::mem::take(&mut self.queued) {
@@ -202,8 +205,10 @@ impl<T: Object> Tracker<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::agent::tests::sim::SimHost;
+    use crate::agent::tests::sim::agent::SimAgent;
     use crate::model::volume::Volume;
-    use crate::store::conformance::volume;
+    use crate::store::conformance::{initiator, volume};
 
     fn version(version: u32) -> Arc<Volume> {
         let mut volume = volume("v");
@@ -215,9 +220,30 @@ mod tests {
         Outcome {
             name: "v".into(),
             object: Some(version(latest)),
+            outdated: None,
             versions: versions.iter().map(ToString::to_string).collect(),
             retry,
             effects: Default::default(),
+        }
+    }
+
+    /// A rollback must end the mounts of the node that this reconcile has admitted.
+    #[test]
+    fn a_reconcile_that_fails_at_the_store_keeps_what_it_has_written() {
+        for acts in 0.. {
+            let agent = SimAgent::on(SimHost::with_pool());
+            let mut wanted = volume("v");
+            wanted.status.mapped_initiators = vec![initiator("node0")];
+            agent.store.volumes.put(wanted);
+            let stored = || agent.store.volumes.find("v").unwrap();
+            let mut tracker = Tracker::from_watch(0, &Arc::new(stored()));
+            agent.kill_after(acts);
+            tracker.on_finished(agent.reconcile::<Volume>("v"));
+            assert_eq!(tracker.last_read(), Some(&stored()), "after {acts} acts");
+            if !agent.is_dead() {
+                assert!(!stored().admissions().is_empty());
+                break;
+            }
         }
     }
 

@@ -80,6 +80,8 @@ pub(crate) struct Outcome<T> {
     pub(crate) name: String,
     /// The object's newest state; `None` when it is gone, or could not be read.
     pub(crate) object: Option<Arc<T>>,
+    /// What the reconcile had last read or written when the store failed.
+    pub(crate) outdated: Option<Arc<T>>,
     /// The resource versions that were read or written, oldest first. The watch will deliver them, too.
     pub(crate) versions: Vec<String>,
     /// Whether to try again later without a new event.
@@ -192,19 +194,22 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Brings one object as close to its spec as is possible at the moment.
     pub(crate) fn reconcile<T: Reconciled>(&self, name: String, from: StartFrom<T>) -> Outcome<T> {
         let mut pass = Pass::start(self, &name);
-        let settled = match from {
-            StartFrom::Known(object) => pass.converge(object),
-            StartFrom::Read => pass.read(&name).and_then(|object| pass.converge(object)),
+        let first = match from {
+            StartFrom::Known(object) => Ok(object),
+            StartFrom::Read => pass.read(&name),
         };
+        let mut newest = None;
+        let settled = first.and_then(|object| pass.converge(newest.insert(object)));
         let (object, retry) = match settled {
-            Ok((object, retry)) => (Some(object), retry),
+            Ok(retry) => (newest, retry),
             Err(ReconcileError::Vanished) => (None, false),
-            Err(error) => return pass.finish_unread(name, &error),
+            Err(error) => return pass.finish_unread(name, newest, &error),
         };
         pass.operation.finish(Ok(()), &self.journal);
         Outcome {
             name,
             object,
+            outdated: None,
             versions: pass.versions,
             retry,
             effects: pass.effects,
@@ -355,7 +360,7 @@ mod tests {
             reason: "Invalid".into(),
             message: "status.portal: too long".into(),
         };
-        let outcome = pass.finish_unread::<Volume>("v".into(), &refused.into());
+        let outcome = pass.finish_unread::<Volume>("v".into(), None, &refused.into());
         assert!(outcome.retry && outcome.object.is_none());
         let error = journal.operations(None).remove(0).error.unwrap();
         assert!(error.contains("422 Invalid: status.portal"), "{error}");

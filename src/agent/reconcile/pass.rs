@@ -77,35 +77,38 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         self.pool_lock.is_some()
     }
 
-    /// Plans and runs until nothing is left to do. Returns the newest state, and whether to try again later.
+    /// Plans and runs until nothing is left to do. Returns whether to try again later. `object` has the newest state, even after an error.
     pub(super) fn converge<T: Reconciled>(
         &mut self,
-        mut object: Arc<T>,
-    ) -> Result<(Arc<T>, bool), ReconcileError> {
+        object: &mut Arc<T>,
+    ) -> Result<bool, ReconcileError> {
         // Skip the object while its pool's gate is closed. No retry is needed: all volumes are reconciled when the gate opens.
         let Some(_entered) = self.reconciler.pool_gates.enter(object.pool()) else {
-            return Ok((object, false));
+            return Ok(false);
         };
         for _ in 0..MAX_PLANS {
             if object.owner_node() != self.reconciler.site.node {
-                return Ok((object, false));
+                return Ok(false);
             }
-            match self.plan_and_run(&mut object) {
-                Ok(true) => return Ok((object, self.needs_retry)),
+            match self.plan_and_run(object) {
+                Ok(true) => return Ok(self.needs_retry),
                 Ok(false) => {}
-                Err(ReconcileError::Conflict) => object = self.read(&object.metadata().name)?,
+                Err(ReconcileError::Conflict) => *object = self.read(&object.metadata().name)?,
                 Err(ReconcileError::Vanished) => return Err(ReconcileError::Vanished),
-                Err(error) => match self.record_failure(&object, &error) {
+                Err(error) => match self.record_failure(object, &error) {
                     Ok(written) => {
                         let is_needed = written.was_ready() || Object::is_deleting(&*written);
-                        return Ok((written, error.is_transient() || is_needed));
+                        *object = written;
+                        return Ok(error.is_transient() || is_needed);
                     }
-                    Err(ReconcileError::Conflict) => object = self.read(&object.metadata().name)?,
+                    Err(ReconcileError::Conflict) => {
+                        *object = self.read(&object.metadata().name)?;
+                    }
                     Err(error) => return Err(error),
                 },
             }
         }
-        Ok((object, true))
+        Ok(true)
     }
 
     /// Carries out one plan. Returns whether there was nothing left to do.
@@ -289,13 +292,19 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
 
     /// Ends a reconcile after the store failed to read or write the object. Its state is now unknown, so the next reconcile reads it from
     /// the store.
-    pub(super) fn finish_unread<T>(self, name: String, error: &ReconcileError) -> Outcome<T> {
+    pub(super) fn finish_unread<T>(
+        self,
+        name: String,
+        outdated: Option<Arc<T>>,
+        error: &ReconcileError,
+    ) -> Outcome<T> {
         tracing::warn!(object = name, %error, "the object could not be read or written, and is tried again");
         let journal = &self.reconciler.journal;
         self.operation.finish(Err(error.to_string()), journal);
         Outcome {
             name,
             object: None,
+            outdated,
             versions: self.versions,
             retry: true,
             effects: self.effects,
