@@ -173,7 +173,7 @@ pub trait Objects<T: Object>: Send + Sync + 'static {
     /// Lists all objects. One that cannot be parsed is reported and does not hide the others.
     fn list(&self) -> impl Future<Output = Result<ObjectList<T>, Error>> + Send;
     /// Like [`Self::list`], but may leave out the objects of other pools. An object may be in this one if its spec has the pool's host and
-    /// name, or if its status has the pool's GUID.
+    /// name, or if its status has the pool's GUID or none. An unreadable object counts only by that spec or that GUID.
     fn list_of_pool(
         &self,
         _host: &str,

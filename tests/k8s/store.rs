@@ -218,13 +218,13 @@ async fn rule_04_a_host_hears_of_the_volumes_that_come_and_go_and_of_no_other_ch
 
     moving.status.pool_guid = Some("7".into());
     let moving = volumes.update_status(moving).await.unwrap();
-    let listed = volumes.list_of_pool("there", "tank", 7).await.unwrap();
-    assert_eq!(listed.objects.len(), 2, "one is found only by its spec");
-    let listed = volumes
-        .list_of_pool("here", "tank", 7)
-        .await
-        .unwrap()
-        .objects;
+    let of_pool = async |host| volumes.list_of_pool(host, "tank", 7).await.unwrap().objects;
+    assert_eq!(of_pool("here").await.len(), 2, "one has no GUID");
+    let mut other = volumes.get("other").await.unwrap().unwrap();
+    other.status.pool_guid = Some("8".into());
+    volumes.update_status(other).await.unwrap();
+    assert_eq!(of_pool("there").await.len(), 2, "one is found by its spec");
+    let listed = of_pool("here").await;
     assert!(listed.contains(&moving), "{listed:?}");
     assert_eq!(listed.len(), if selects_fields { 1 } else { 2 });
 }

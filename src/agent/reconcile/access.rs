@@ -102,7 +102,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             let listed = runtime.block_on(store.volumes().list_of_pool(&host, &name, guid));
             let listed = listed.map_err(Failure::kernel)?;
             Ok((
-                admitted_nodes(&listed.objects, &host, (&name, guid)),
+                admitted_nodes(&listed.objects, &name, guid),
                 listed.unreadable.is_empty(),
             ))
         };
@@ -111,9 +111,11 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 }
 
 /// The labels of the nodes that use a volume of this pool over the network, or are about to.
-fn admitted_nodes(volumes: &[Volume], host: &str, pool: (&str, u64)) -> BTreeSet<String> {
+fn admitted_nodes(volumes: &[Volume], pool: &str, guid: u64) -> BTreeSet<String> {
+    // After a takeover, a volume without a GUID still names the previous host. So any host counts.
+    let may_be_here = |v: &&Volume| v.is_in_pool(&v.spec.owner_node, (pool, guid));
     let mut nodes = BTreeSet::new();
-    for volume in volumes.iter().filter(|v| v.is_in_pool(host, pool)) {
+    for volume in volumes.iter().filter(may_be_here) {
         let mapped = volume
             .status
             .mapped_initiators
@@ -136,7 +138,7 @@ mod tests {
     use crate::store::conformance::{initiator, volume};
 
     #[test]
-    fn a_volume_without_a_pool_guid_counts_where_its_spec_says() {
+    fn a_volume_without_a_pool_guid_counts_for_each_pool_of_its_name() {
         let volumes = [
             ("moved-here", "b", "tank", Some("7")),
             ("former-pool", "a", "tank", Some("8")),
@@ -151,7 +153,8 @@ mod tests {
             used.status.mapped_initiators = vec![initiator(node)];
             used
         });
-        let nodes = admitted_nodes(&volumes, "a", ("tank", 7));
-        assert_eq!(Vec::from_iter(nodes), ["moved-here", "no-guid-here"]);
+        let nodes = admitted_nodes(&volumes, "tank", 7);
+        let expected = ["moved-here", "no-guid-here", "no-guid-there"];
+        assert_eq!(Vec::from_iter(nodes), expected);
     }
 }

@@ -130,12 +130,14 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
         guid: u64,
     ) -> Result<ObjectList<T>, Error> {
         let endpoint = &self.endpoint;
-        let by_guid_or_host = async {
-            let (mut items, _) = endpoint.list_items(&Scope::Pool(guid)).await?;
+        let selected = async {
+            // This list comes first, so that an object that gets its GUID meanwhile is not missed.
+            let (mut items, _) = endpoint.list_items(&Scope::WithoutPool).await?;
+            items.extend(endpoint.list_items(&Scope::Pool(guid)).await?.0);
             items.extend(endpoint.list_items(&Scope::of_host(host)).await?.0);
             Ok(items)
         };
-        let mut items = match by_guid_or_host.await {
+        let mut items = match selected.await {
             // The server cannot select them.
             Err(Error::Refused { code: 400, .. }) => endpoint.list_items(&Scope::All).await?.0,
             listed => listed?,

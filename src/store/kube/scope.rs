@@ -12,6 +12,8 @@ pub(super) enum Scope {
     Host(String),
     /// Those in the pool with this GUID.
     Pool(u64),
+    /// Those whose status names no pool.
+    WithoutPool,
 }
 
 impl Scope {
@@ -33,6 +35,7 @@ impl Scope {
             Self::Named(name) => format!("fieldSelector=metadata.name%3D{name}"),
             Self::Host(host) => format!("fieldSelector={HOST_FIELD}%3D{host}"),
             Self::Pool(guid) => format!("fieldSelector={POOL_FIELD}%3D{guid}"),
+            Self::WithoutPool => format!("fieldSelector={POOL_FIELD}%3D"),
         }
     }
 }
