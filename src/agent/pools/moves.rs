@@ -187,7 +187,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let name = pool.to_owned();
         let complete = self.blocking(move |this| {
             for volume in &mut volumes {
-                if this.has_come_without_guid(volume, &name, guid) {
+                if this.has_come_without_guid(volume, &name, guid)? {
                     volume.status.pool_guid = Some(guid.to_string());
                 }
             }
@@ -216,8 +216,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             prepared: Vec::new(),
             held: Vec::new(),
         };
-        let (shares, all) = (volumes.clone(), volumes.clone());
-        let export = self.blocking(move |this| this.export_shares(&shares));
+        let (name, shares, all) = (pool.to_owned(), volumes.clone(), volumes.clone());
+        let export = self.blocking(move |this| this.export_shares(&name, guid, &shares));
         timeline.wait("nfs.export", export).await?;
         for group in groups {
             let is_here = |volume: &mut Arc<Volume>| self.site.port_group(volume) == group;
@@ -291,8 +291,20 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     /// Exports the filesystem volumes in `volumes` to their admitted nodes.
-    fn export_shares(&self, volumes: &[Arc<Volume>]) -> Result<(), Failure> {
+    fn export_shares(&self, pool: &str, guid: u64, volumes: &[Arc<Volume>]) -> Result<(), Failure> {
         let has_nodes = |v: &&Arc<Volume>| !v.is_deleting() && v.shares().next().is_some();
+        let check_pool = || {
+            if let Some(store) = self.store_identity.get() {
+                self.claims.check(&self.host, store, (pool, guid))?;
+            }
+            self.check_progress(pool, guid)
+        };
+        if volumes.iter().any(|volume| has_nodes(&volume))
+            && let Err(error) = check_pool()
+        {
+            tracing::warn!(%error, pool, "its shares are not served yet: their nodes wait");
+            return Ok(());
+        }
         for volume in volumes.iter().filter(has_nodes) {
             let warn = |error: Failure| {
                 tracing::warn!(%error, volume = volume.metadata.name, "it is not served yet: its nodes wait");

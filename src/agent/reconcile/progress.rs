@@ -247,7 +247,11 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 .iter()
                 .filter_map(|v| v.as_incoming_to(&self.site.node, pool)),
         );
-        incoming.extend(volumes.extract_if(.., |v| self.has_come_without_guid(v, pool, guid)));
+        for volume in &volumes {
+            if self.has_come_without_guid(volume, pool, guid)? {
+                incoming.push(volume.clone());
+            }
+        }
         volumes.retain(|volume| volume.is_in_pool(&self.site.node, (pool, guid)));
         // The counter of namespace IDs has gone back too, and an old mount would write to whatever gets its ID.
         let namespaces = volumes.iter().chain(&incoming).flat_map(Volume::namespaces);

@@ -40,7 +40,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 self.warn_local_pods(&volume);
                 self.declare_stale_mounts(volume.clone(), &cause(&volume))?;
                 has_declared = true;
-            } else if self.has_come_without_guid(&volume, pool, guid) {
+            } else if self.has_come_without_guid(&volume, pool, guid)? {
                 self.declare_in_dataset(&volume, &cause(&volume))?;
                 has_declared = true;
             }

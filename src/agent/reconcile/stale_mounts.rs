@@ -64,18 +64,23 @@ impl StaleMounts {
 
 impl<S: Store, H: Host> Reconciler<S, H> {
     /// Whether a volume that has lost `status.poolGUID` is in this pool, although it still names the previous host. Its dataset tells.
-    pub(crate) fn has_come_without_guid(&self, volume: &Volume, pool: &str, guid: u64) -> bool {
+    pub(crate) fn has_come_without_guid(
+        &self,
+        volume: &Volume,
+        pool: &str,
+        guid: u64,
+    ) -> Result<bool, Failure> {
         let is_its_own = |found: Dataset| {
             volume.status.device_guid == Some(volume.identity(guid, found.guid).nguid_hex())
         };
-        volume.status.pool_guid.is_none()
+        Ok(volume.status.pool_guid.is_none()
             && volume.status.was_ready
             && volume.spec.pool == pool
             && volume.spec.owner_node != self.site.node
             && self
                 .host
-                .dataset(&volume.dataset())
-                .is_ok_and(|found| found.is_some_and(is_its_own))
+                .dataset(&volume.dataset())?
+                .is_some_and(is_its_own))
     }
 
     /// Notes stale mounts once the store has them.

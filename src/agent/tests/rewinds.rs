@@ -419,6 +419,29 @@ fn rule_14_a_loss_of_writes_reaches_a_volume_that_has_come_without_a_pool_guid()
 }
 
 #[test]
+fn rule_14_a_loss_of_writes_waits_for_a_dataset_that_cannot_be_read() {
+    let mut agent = published_for(false);
+    let (old, dataset) = (admission(&agent), current(&agent).dataset());
+    come_back_with(&agent, Some(4), LogDevices::Working);
+    let (store, here) = (agent.store.clone(), current(&agent).spec.owner_node);
+    store.volumes.change("v", |v| {
+        (v.status.pool_guid, v.spec.owner_node) = (None, "previous".into());
+    });
+    agent.restart();
+    let mut world = agent.host.world.lock().unwrap();
+    let whole = world.zvols.clone();
+    let zvol = world.zvols.get_mut(&dataset).unwrap();
+    zvol.properties.insert("used".into(), "no number".into());
+    drop(world);
+    let checked = agent.reconciler.check_progress("tank", 77);
+    agent.host.world.lock().unwrap().zvols = whole;
+    store.volumes.change("v", |v| v.spec.owner_node = here);
+    start_and_check_the_pool(&mut agent);
+    assert_ne!(admission(&agent).nsid, old.nsid);
+    assert!(checked.is_err());
+}
+
+#[test]
 fn rule_14_a_volume_that_cannot_be_read_saves_no_stale_mount_of_another() {
     let mut agent = published_for(false);
     come_back_with(&agent, Some(4), LogDevices::Working);

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tonic::Status;
 use zvolt_lab::Vm;
@@ -58,6 +59,14 @@ impl Controller {
 
     pub(super) fn pid(&self) -> u32 {
         self.process.id()
+    }
+
+    /// Runs `scene` while the controller does nothing.
+    pub(super) fn while_paused(&self, scene: impl FnOnce()) {
+        let pid = Pid::from_raw(self.pid().try_into().unwrap()).unwrap();
+        kill_process(pid, Signal::STOP).unwrap();
+        scene();
+        kill_process(pid, Signal::CONT).unwrap();
     }
 }
 

@@ -139,6 +139,34 @@ fn slow_outage_a_takeover_loses_no_confirmed_write_of_a_damaged_volume() {
     odd.delete();
 }
 
+/// The new host can end a mount only after the controller has given it the Volume.
+#[test]
+fn slow_rule_14_a_pool_that_arrives_rewound_serves_no_old_mount_of_a_share() {
+    let pair = Pair::new(|agent| agent);
+    let (volume, writer) = pair.write_to("pvc-nfs", SHARED);
+    let [first, second] = pair.agents.each_ref().map(|agent| agent.vm());
+    first.ok(&format!("zpool checkpoint {POOL}")).unwrap();
+    writer.wait_for_progress().unwrap();
+    first.kill().unwrap();
+    let written = writer.written().unwrap();
+    pair.cluster.controller.while_paused(|| {
+        let import = format!("zpool import -f --rewind-to-checkpoint {POOL}");
+        second.ok(&import).unwrap();
+        pair.wait_until("the pool is served", || has_address(second));
+        std::thread::sleep(Duration::from_secs(45));
+        let goes_on = writer.confirmed().unwrap() > written;
+        assert!(!goes_on, "the old mount goes on without its writes");
+    });
+    writer.wait_for_failure().unwrap();
+    pair.restart(0);
+    volume.unmount_and_detach("node0");
+    volume.attach_and_mount("node0");
+    let write = format!("echo new > {0}/file && sync {0}/file", volume.target());
+    lab().vm("node0").ok(&write).unwrap();
+    volume.unmount_and_detach("node0");
+    volume.delete();
+}
+
 /// The fence waits, because its node also has a request that hangs in another pool.
 #[test]
 fn slow_a_pool_moves_while_the_fence_of_one_of_its_shares_waits() {
