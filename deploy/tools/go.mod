@@ -2,7 +2,7 @@
 // server. To raise either: go get -tool its line under `tool` with @VERSION, then `go mod tidy`.
 module zvolt/deploy
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	github.com/kubernetes-csi/external-snapshotter/client/v8/apis/volumesnapshot/v1

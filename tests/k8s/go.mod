@@ -2,7 +2,7 @@
 // `replace` (0.x.y for 1.x.y), then `go mod tidy`.
 module zvolt/k8s
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	go.etcd.io/etcd/server/v3

@@ -1,7 +1,7 @@
 // The pod network and the DNS server of `cargo lab up --kubernetes`. To raise them: their versions, then `go mod tidy`.
 module zvolt/network
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	github.com/containernetworking/plugins/plugins/ipam/host-local

@@ -2,7 +2,7 @@
 // `go mod tidy`.
 module zvolt/runtime
 
-go 1.26.6
+go 1.27.0
 
 tool (
 	github.com/containerd/containerd/v2/cmd/containerd

@@ -2,7 +2,7 @@
 // deploy/chart/values.yaml names. To raise one: its version in both, then `go mod tidy`.
 module zvolt/k8s/sidecars
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	github.com/kubernetes-csi/external-attacher/v4/cmd/csi-attacher

@@ -2,7 +2,7 @@
 // modules that the other sidecars need.
 module zvolt/k8s/snapshot-metadata
 
-go 1.26.0
+go 1.27.0
 
 tool github.com/kubernetes-csi/external-snapshot-metadata/cmd/csi-snapshot-metadata
 

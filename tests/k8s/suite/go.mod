@@ -1,7 +1,7 @@
 // Kubernetes' own tests of storage drivers, as a program that tier `k8s` runs. To raise the release: as in ../go.mod.
 module zvolt/suite
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/onsi/ginkgo/v2 v2.28.1

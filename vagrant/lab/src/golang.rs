@@ -13,10 +13,10 @@ use zvolt_support::{host, progress};
 
 use crate::image;
 
-/// Debian 13's own Go is too old for the newest csi-test.
+/// Debian 13's own Go is older than the modules require.
 const BACKPORTS: &str = "trixie-backports";
 /// Raise this when the same inputs give another folder.
-const FORMAT: &str = "1";
+const FORMAT: &str = "2";
 
 /// The Go that builds a module.
 #[derive(Debug)]

@@ -1,8 +1,10 @@
 //! The checks that the driver may skip. Any other skip is a failure: csi-test skips what a driver does not offer, and this
 //! one shall offer everything else.
 
+const NODE_INFO: &str = "ControllerGetNodeInfo is optional, and alpha since CSI 1.14";
+
 /// The names of the checks in csi-test, and why each may be skipped.
-const OPTIONAL: [(&str, &str); 3] = [
+const OPTIONAL: [(&str, &str); 8] = [
     (
         "Controller Service [Controller Server] ListVolumes pagination should detect volumes added between \
          pages and accept tokens when the last volume from a page is deleted",
@@ -17,6 +19,26 @@ const OPTIONAL: [(&str, &str); 3] = [
         "CreateSnapshot [Controller Server] should succeed when creating a snapshot with accessibility \
          requirements",
         "the plugin capability SNAPSHOT_ACCESSIBILITY_CONSTRAINTS is optional, and alpha",
+    ),
+    (
+        "ControllerGetNodeInfo [Controller Server] should fail when no node id is provided",
+        NODE_INFO,
+    ),
+    (
+        "ControllerGetNodeInfo [Controller Server] should fail when the node does not exist",
+        NODE_INFO,
+    ),
+    (
+        "ControllerGetNodeInfo [Controller Server] should return appropriate values",
+        NODE_INFO,
+    ),
+    (
+        "ControllerGetNodeInfo [Controller Server] should not return a volume after it is unpublished",
+        NODE_INFO,
+    ),
+    (
+        "Node Service NodeGetInfo should return appropriate values when controller_get_node_info is set",
+        NODE_INFO,
     ),
 ];
 
