@@ -89,6 +89,8 @@ pub fn address_events() -> Result<impl Stream<Item = AddressEvent> + Send + Unpi
     let (connection, _, messages) = new_multicast_connection(&[Ipv4Ifaddr, Ipv6Ifaddr])
         .map_err(|error| SysError::os("socket", SUBJECT, error))?;
     tokio::spawn(connection);
+    // An error is the last item, after the socket has failed.
+    let messages = messages.map_while(Result::ok);
     // Other processes can send to the socket too, so accept only the kernel, whose port number is 0.
     let from_kernel = messages.filter(|(_, sender)| sender.port_number() == 0);
     Ok(from_kernel.filter_map(|(message, _)| event_of(&message.payload)))

@@ -1,6 +1,5 @@
 //! `zvolt trace`: the last operations of a running zvolt process, and how long each step took.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -96,7 +95,7 @@ fn measure_overhead() -> Duration {
     for _ in 0..OPERATIONS {
         let mut timeline = Timeline::start("overhead", "pvc-overhead", Some(&journal));
         for _ in 0..STEPS {
-            let _ = timeline.step("nothing", || Ok::<_, Infallible>(()));
+            let _ = timeline.step("nothing", || Ok::<_, !>(()));
         }
         timeline.finish(Ok(()));
     }

@@ -272,7 +272,7 @@ mod tests {
         const METHOD: &'static str = "Test";
     }
 
-    fn calls() -> (Calls, mpsc::Receiver<std::convert::Infallible>) {
+    fn calls() -> (Calls, mpsc::Receiver<!>) {
         let (running, ended) = mpsc::channel(1);
         (Calls::new(Duration::from_secs(60), running), ended)
     }

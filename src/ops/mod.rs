@@ -70,7 +70,7 @@ pub fn run<S: Step, E: std::fmt::Display>(
 }
 
 /// Tracks the running calls: each holds a clone. Nothing is ever sent. The channel closes when all calls have ended.
-pub type Running = tokio::sync::mpsc::Sender<std::convert::Infallible>;
+pub type Running = tokio::sync::mpsc::Sender<!>;
 
 #[cfg(test)]
 mod tests {

@@ -5,7 +5,6 @@
 //! Up to version 1.35, kubelet never retries a failed registration, even if the API server was only briefly unreachable
 //! (`pkg/kubelet/pluginmanager/operationexecutor`). So we keep recreating the socket until kubelet has registered the driver.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,7 +94,7 @@ enum Progress {
 async fn renew_until_registered(
     socket: &RecreatedSocket,
     mut changes: watch::Receiver<Progress>,
-) -> Infallible {
+) -> ! {
     let mut backoff = BACKOFF;
     let mut due = None;
     loop {
@@ -104,7 +103,7 @@ async fn renew_until_registered(
             None => Ok(changes.changed().await),
         };
         due = match changed {
-            Ok(Err(_)) => return std::future::pending().await, // The server has ended.
+            Ok(Err(_)) => std::future::pending().await, // The server has ended.
             Ok(Ok(())) => match &*changes.borrow_and_update() {
                 Progress::NotStarted => None,
                 Progress::Asked => Some(Instant::now() + OUTCOME_TIMEOUT),

@@ -12,7 +12,7 @@
 use std::fmt;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde::Serialize;
 
 const RESAMPLES: usize = 2000;

@@ -10,7 +10,6 @@ use std::pin::pin;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use netlink_packet_route::{AddressFamily, IpProtocol};
 use nix::errno::Errno;
-use rtnetlink::IpVersion;
 use tokio_stream::StreamExt;
 
 use super::rtnl::request;
@@ -23,9 +22,7 @@ const PRIORITY: u32 = 1;
 /// Starts to drop the TCP packets that are sent from `address`. Returns whether the rule is new.
 pub fn blackhole(address: SocketAddr) -> Result<bool, SysError> {
     let added = request("RTM_NEWRULE", async |handle| {
-        let mut addition = handle.rule().add();
-        *addition.message_mut() = rule(address);
-        addition.execute().await
+        handle.rule().add(rule(address)).execute().await
     });
     match added {
         Err(error) if error.errno == Errno::EEXIST => Ok(false),
@@ -48,12 +45,14 @@ pub fn unblackhole(address: SocketAddr) -> Result<bool, SysError> {
 /// of policy rules.
 pub fn is_blackholed(address: SocketAddr) -> Result<bool, SysError> {
     let ours = rule(address);
-    let version = match address {
-        SocketAddr::V4(_) => IpVersion::V4,
-        SocketAddr::V6(_) => IpVersion::V6,
-    };
     let found = request("RTM_GETRULE", async |handle| {
-        let mut rules = pin!(handle.rule().get(version).execute());
+        let mut rules = pin!(
+            handle
+                .rule()
+                .dump()
+                .match_family(ours.header.family)
+                .execute()
+        );
         while let Some(rule) = rules.next().await {
             if is_same(&rule?, &ours) {
                 return Ok(true);
@@ -87,11 +86,8 @@ fn rule(address: SocketAddr) -> RuleMessage {
         IpAddr::V6(_) => (AddressFamily::Inet6, 128),
     };
     rule.header.family = family;
-    rule.header.action = RuleAction::Blackhole;
-    let port = RulePortRange {
-        start: address.port(),
-        end: address.port(),
-    };
+    rule.header.action = RuleAction::BlackHole;
+    let port = RulePortRange::new(address.port(), address.port());
     rule.attributes = vec![
         RuleAttribute::Priority(PRIORITY),
         RuleAttribute::IpProtocol(IpProtocol::Tcp),

@@ -4,6 +4,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6, UdpSocket};
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::str::FromStr;
 
 use netlink_packet_route::address::{AddressHeaderFlags, AddressMessage};
@@ -73,14 +74,13 @@ impl OwnAddress {
     /// Adds the address to its interface, unless it is already assigned to any interface. It is usable at once, because we disable
     /// duplicate address detection.
     pub fn add(&self) -> Result<(), SysError> {
-        let addresses = addresses()?;
-        if addresses.iter().any(|a| address_in(a) == Some(self.ip)) {
+        if self.is_here()? {
             return Ok(());
         }
-        let index = self.find_interface(&addresses)?;
+        let index = self.find_interface()?;
         request("RTM_NEWADDR", async |handle| {
-            let mut addition = handle.address().add(index, self.ip, self.prefix);
-            addition.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+            let mut addition = handle.address().add_ip(index, self.ip, self.prefix);
+            addition.message_mut().header.flags |= AddressHeaderFlags::NoDad;
             addition.execute().await
         })
         .map_err(|error| error.with_detail(self.to_string()))
@@ -88,7 +88,7 @@ impl OwnAddress {
 
     /// Checks that there is an interface to add the address to. Changes nothing.
     pub fn check_interface(&self) -> Result<(), SysError> {
-        self.find_interface(&addresses()?).map(drop)
+        self.find_interface().map(drop)
     }
 
     /// Removes the address from this machine. Returns whether it was assigned.
@@ -97,7 +97,7 @@ impl OwnAddress {
             return Ok(false);
         };
         request("RTM_DELADDR", async |handle| {
-            handle.address().del(own).execute().await
+            handle.address().del(own.clone()).execute().await
         })
         .map_err(|error| error.with_detail(self.to_string()))?;
         Ok(true)
@@ -110,8 +110,7 @@ impl OwnAddress {
 
     /// The kernel's entry for the address, if it is assigned to an interface.
     fn find_here(&self) -> Result<Option<AddressMessage>, SysError> {
-        let mut addresses = addresses()?.into_iter();
-        Ok(addresses.find(|a| address_in(a) == Some(self.ip)))
+        find_address(|ip| ip == self.ip)
     }
 
     /// Tells the other machines on the network that the address has moved here, with an ARP announcement (RFC 5227) or an unsolicited
@@ -127,15 +126,12 @@ impl OwnAddress {
     }
 
     /// The index of the interface to add the address to.
-    fn find_interface(&self, addresses: &[AddressMessage]) -> Result<u32, SysError> {
+    fn find_interface(&self) -> Result<u32, SysError> {
         if let Some(name) = &self.interface {
             return if_nametoindex(name.as_str())
                 .map_err(|errno| SysError::new("if_nametoindex", name, errno));
         }
-        let mut others = addresses.iter();
-        let in_same_network = others.find(|a| {
-            address_in(a).is_some_and(|other| is_same_network(other, self.ip, self.prefix))
-        });
+        let in_same_network = find_address(|other| is_same_network(other, self.ip, self.prefix))?;
         in_same_network.map(|a| a.header.index).ok_or_else(|| {
             SysError::new("recvmsg", self, Errno::ENODEV).with_detail(
                 "no interface of this machine has an address in this network: name one, as in 10.0.0.50/24@eth1",
@@ -153,9 +149,16 @@ fn is_same_network(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
     one_is_v4 == other_is_v4 && (one ^ other).leading_zeros() >= u32::from(prefix)
 }
 
-fn addresses() -> Result<Vec<AddressMessage>, SysError> {
+/// The kernel's entry for the first address that matches. We stop reading there, so the rest of the list is free to change.
+fn find_address(matches: impl Fn(IpAddr) -> bool) -> Result<Option<AddressMessage>, SysError> {
     request("RTM_GETADDR", async |handle| {
-        handle.address().get().execute().collect().await
+        let mut entries = pin!(handle.address().dump().execute());
+        while let Some(entry) = entries.try_next().await? {
+            if address_in(&entry).is_some_and(&matches) {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
     })
 }
 

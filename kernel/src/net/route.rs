@@ -30,9 +30,8 @@ pub struct Route {
 /// The route to `address`. The scope ID of the address matters, its port does not. `ENETUNREACH` or
 /// `EHOSTUNREACH` when there is no route.
 pub fn route(address: SocketAddr) -> Result<Route, SysError> {
-    let asked = route_request(address);
     let route = request("RTM_GETROUTE", async |handle| {
-        let routes = handle.route().get(asked).execute();
+        let routes = handle.route().lookup(route_request(address))?.execute();
         pin!(routes).next().await.transpose()
     });
     let route = route

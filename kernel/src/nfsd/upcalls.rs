@@ -69,7 +69,7 @@ impl Handle {
 
     /// The UUID of its export, if that has one.
     pub fn uuid(&self) -> Option<[u8; 16]> {
-        let name = Some(&self.name).filter(|_| self.kind == Self::UUID)?;
+        let name = (self.kind == Self::UUID).then_some(&self.name)?;
         name.as_slice().try_into().ok()
     }
 }

@@ -121,7 +121,7 @@ impl AgentConfig {
         let own_port = |kind| match kind {
             PortKind::Plain => None,
             PortKind::Tls => self.tls_port,
-            PortKind::Encrypted => Some(self.encrypted_port).filter(|_| has_keys),
+            PortKind::Encrypted => has_keys.then_some(self.encrypted_port),
             PortKind::EncryptedTls => self.tls_port.filter(|_| has_keys)?.checked_add(1),
         };
         let mut all = BTreeMap::new();

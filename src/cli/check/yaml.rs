@@ -78,14 +78,14 @@ impl<'a> Reader<'a> {
                 self.line = self.lines_before + error.marker().line();
                 Err(self.error(error.info()))
             }
-            None => Ok(Event::StreamEnd),
+            None => Ok(Event::stream_end()),
         }
     }
 
     fn read_documents(&mut self, documents: &mut Vec<Node>) -> Result<(), SyntaxError> {
         loop {
             match self.next_event()? {
-                Event::StreamEnd => return Ok(()),
+                Event::StreamEnd { .. } => return Ok(()),
                 event if event.is_node() => documents.push(self.read_node(event, 0)?),
                 _ => {}
             }
@@ -99,12 +99,16 @@ impl<'a> Reader<'a> {
             return Err(self.error("the document is nested too deeply"));
         }
         let (value, anchor) = match event {
-            Event::Alias(anchor) => return self.copy(anchor, depth),
-            Event::Scalar(text, style, anchor, tag) => {
-                (scalar(text.into_owned(), style, tag.as_deref()), anchor)
-            }
-            Event::SequenceStart(_, anchor, _) => (self.read_list(depth + 1)?, anchor),
-            Event::MappingStart(_, anchor, _) => (self.read_map(depth + 1)?, anchor),
+            Event::Alias { anchor_id, .. } => return self.copy(anchor_id, depth),
+            Event::Scalar {
+                value,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => (scalar(value.into_owned(), style, tag.as_deref()), anchor_id),
+            Event::SequenceStart { anchor_id, .. } => (self.read_list(depth + 1)?, anchor_id),
+            Event::MappingStart { anchor_id, .. } => (self.read_map(depth + 1)?, anchor_id),
             _ => return Err(self.error("a value is missing")),
         };
         let node = Node { line, value };
@@ -137,7 +141,7 @@ impl<'a> Reader<'a> {
         let mut items = Vec::new();
         loop {
             match self.next_event()? {
-                Event::SequenceEnd => return Ok(Value::List(items)),
+                Event::SequenceEnd { .. } => return Ok(Value::List(items)),
                 event => items.push(self.read_node(event, depth)?),
             }
         }
@@ -150,10 +154,10 @@ impl<'a> Reader<'a> {
         let mut merged = HashSet::new();
         loop {
             let event = self.next_event()?;
-            if matches!(event, Event::MappingEnd) {
+            if matches!(event, Event::MappingEnd { .. }) {
                 return Ok(Value::Map(entries));
             }
-            let is_merge = event.scalar() == Some(("<<", ScalarStyle::Plain));
+            let is_merge = matches!(event.scalar(), Some(("<<", ScalarStyle::Plain { .. })));
             let line = self.line;
             let key = self.read_node(event, depth)?;
             let key = key.text().map(str::to_owned).ok_or_else(|| SyntaxError {
@@ -201,7 +205,7 @@ fn measure(node: &Node) -> (usize, usize) {
 fn scalar(text: String, style: ScalarStyle, tag: Option<&Tag>) -> Value {
     let is_text = match tag {
         Some(tag) => !matches!(tag.core_suffix(), Some("int" | "float" | "bool" | "null")),
-        None => style != ScalarStyle::Plain,
+        None => !matches!(style, ScalarStyle::Plain { .. }),
     };
     match text.as_str() {
         _ if is_text => Value::Text(text),

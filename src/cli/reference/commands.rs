@@ -112,6 +112,6 @@ fn syntax(arg: &Arg) -> String {
     }
     let option = words.join(", ");
     words = vec![option];
-    words.extend(Some(value).filter(|_| arg.get_action().takes_values()));
+    words.extend(arg.get_action().takes_values().then_some(value));
     words.join(" ")
 }

@@ -476,7 +476,6 @@ impl<T: Resource> Endpoint<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::future::ready;
 
     use http::{Request, Response};
@@ -534,7 +533,7 @@ mod tests {
             async move {
                 let body = request.into_body().collect_bytes().await.unwrap();
                 assert_eq!(serde_json::from_slice::<Value>(&body).unwrap(), expected);
-                Ok::<_, Infallible>(Response::new(axum::body::Body::from(answer)))
+                Ok::<_, !>(Response::new(axum::body::Body::from(answer)))
             }
         });
         let volumes = KubeObjects::new(&Client::new(service, "ns"), "ns");

@@ -198,7 +198,6 @@ pub(super) fn is_before(version: &str, other: &str) -> bool {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::convert::Infallible;
     use std::sync::{Arc, Mutex};
 
     use axum::body::Body;
@@ -250,13 +249,13 @@ pub(super) mod tests {
                     true => String::new(),
                     false => format!("{}\n", answers.1.remove(0)),
                 };
-                let silence = tokio_stream::pending::<Result<String, Infallible>>();
+                let silence = tokio_stream::pending::<Result<String, !>>();
                 Body::from_stream(tokio_stream::once(Ok(line)).chain(silence))
             } else {
                 Body::from(answers.0.remove(0).to_string())
             };
             queries.lock().unwrap().push(query);
-            async { Ok::<_, Infallible>(Response::new(body)) }
+            async { Ok::<_, !>(Response::new(body)) }
         });
         (Client::new(service, "ns"), received)
     }
@@ -365,12 +364,12 @@ pub(super) mod tests {
                 true => {
                     Body::from_stream(tokio_stream::once(added).then(move |event| async move {
                         let _ = tokio::time::timeout_at(due, std::future::pending::<()>()).await;
-                        Ok::<_, Infallible>(format!("{event}\n"))
+                        Ok::<_, !>(format!("{event}\n"))
                     }))
                 }
                 false => Body::from(list("1", &[]).to_string()),
             };
-            async { Ok::<_, Infallible>(Response::new(body)) }
+            async { Ok::<_, !>(Response::new(body)) }
         });
         let endpoint = Endpoint::new(Client::new(service, "ns"), "ns");
         let cache = Cache::<Volume>::new(Arc::new(endpoint), Scope::All);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use rand::{Rng as _, SeedableRng as _};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::network::{API, CONTROLLERS, HOSTS, NODES};
 use super::node::Attach;

@@ -129,7 +129,8 @@ impl Pod {
     /// The path of the VolumeAttachment. kubelet computes its name, too: with many volumes, lists would keep the API server busy.
     pub(super) fn attachment_at(&self) -> String {
         let digest = Sha256::digest(format!("{}{DRIVER}{}", self.volume.handle, self.node));
-        format!("{ATTACHMENTS}/csi-{digest:x}")
+        let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{ATTACHMENTS}/csi-{hex}")
     }
 
     pub(super) fn staging(&self) -> String {

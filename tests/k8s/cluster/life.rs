@@ -203,7 +203,7 @@ fn an_idle_cluster_sends_no_api_requests_but_for_leases() {
     let for_leases = all_api_requests(&cluster).len() - with_leases;
     assert!((12..=18).contains(&for_leases), "{for_leases}");
     let all = api_requests(&cluster);
-    assert_eq!(all.len(), before, "{:#?}", &all[all.len() - 1]);
+    assert_eq!(all.len(), before, "{:#?}", all[all.len() - 1]);
     volume.detach("node0");
     volume.delete();
     cluster.assert_clean();

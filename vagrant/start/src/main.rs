@@ -6,7 +6,6 @@
     reason = "it runs the host's tools; the driver's rules are not its own"
 )]
 
-use std::convert::Infallible;
 use std::env;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -25,7 +24,7 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn start() -> Result<Infallible> {
+fn start() -> Result<!> {
     let arguments: Vec<OsString> = env::args_os().skip(1).collect();
     let command_line = || cargo::debug_program("zvolt-lab", &[]);
     // A command with options gets no head start, because a mistake in them would show only after the image is built.

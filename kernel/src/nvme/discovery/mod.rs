@@ -127,7 +127,7 @@ impl Discovery {
         for first in (0..count).step_by(ENTRIES_AT_ONCE) {
             let length = ENTRIES_AT_ONCE.min(count - first);
             let entries = self.read_log(1 + first, length, IsRead::No).await?;
-            found.extend(entries.chunks_exact(ENTRY_BYTES).filter_map(subsystem_in));
+            found.extend(entries.as_chunks().0.iter().filter_map(subsystem_in));
         }
         Ok(found)
     }
@@ -237,9 +237,9 @@ enum IsRead {
 }
 
 /// The NQN in an entry of the log; `None` for a discovery controller.
-fn subsystem_in(entry: &[u8]) -> Option<String> {
+fn subsystem_in(entry: &[u8; ENTRY_BYTES]) -> Option<String> {
     const NVM_SUBSYSTEM: u8 = 2;
-    let nqn = entry.get(256..512)?;
+    let nqn = &entry[256..512];
     let length = nqn.iter().position(|byte| *byte == 0)?;
     let nqn = std::str::from_utf8(&nqn[..length]).ok()?;
     (entry[2] == NVM_SUBSYSTEM).then(|| nqn.to_owned())
@@ -264,7 +264,7 @@ pub(crate) fn fuzz(sent: &[u8]) {
     for message in messages.into_iter().flatten() {
         if let Received::Data { bytes, .. } = message {
             assert!(bytes.len() <= sent.len());
-            let entries = bytes.chunks_exact(ENTRY_BYTES);
+            let entries = bytes.as_chunks().0.iter();
             entries.filter_map(subsystem_in).for_each(drop);
         }
     }

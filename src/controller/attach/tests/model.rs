@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use rand::{Rng as _, SeedableRng as _};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::super::plan::{self, Change};
 use super::*;

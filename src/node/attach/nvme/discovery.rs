@@ -2,7 +2,6 @@
 //! and whenever a storage host creates another pooled subsystem for this node. With multipath, also connects to the other portals.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -64,10 +63,7 @@ impl Node {
         while !is_reached() && changes.changed().await.is_ok() {}
     }
 
-    async fn follow_until_error(
-        self: &Arc<Self>,
-        portal: SocketAddr,
-    ) -> Result<Infallible, SysError> {
+    async fn follow_until_error(self: &Arc<Self>, portal: SocketAddr) -> Result<!, SysError> {
         let (from, interface) = self.source();
         let connect = Discovery::connect(portal, from, interface, &self.host);
         let mut discovery = with_timeout(portal, connect).await?;

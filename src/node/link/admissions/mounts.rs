@@ -2,7 +2,6 @@
 //! neither a memory of it nor a timer.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -86,7 +85,7 @@ pub(super) async fn report(
     admissions: Arc<Admissions>,
     node: Arc<dyn LinkedNode>,
     answers: mpsc::UnboundedSender<Released>,
-) -> Infallible {
+) -> ! {
     let mut link = admissions.link.subscribe();
     loop {
         let has_volumes = |link: &Link| matches!(link, Link::Up(notices) if !notices.is_empty());

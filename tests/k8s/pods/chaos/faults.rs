@@ -3,8 +3,8 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rand::Rng as _;
-use rand_chacha::ChaCha8Rng;
+use rand::RngExt as _;
+use rand::rngs::ChaCha8Rng;
 use zvolt_lab::durability;
 
 use super::pools::Pool;

@@ -12,8 +12,8 @@ use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
 use rand::SeedableRng as _;
+use rand::rngs::ChaCha8Rng;
 use rand::seq::SliceRandom as _;
-use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 use zvolt::model::volume::copies::{format_moment, parse_moment};
 use zvolt_lab::durability::POD_FOLDER;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use tonic::Code;
 
@@ -134,7 +134,7 @@ impl World {
     }
 
     /// Chooses the next call: mostly the next one of a volume's life, sometimes a repetition or one that must be refused.
-    pub(super) fn choose(&mut self, rng: &mut impl Rng) -> Op {
+    pub(super) fn choose(&mut self, rng: &mut impl RngExt) -> Op {
         match rng.random_range(0..100) {
             0..5 => return Op::ListVolumes,
             5..8 => return Op::ListSnapshots,
@@ -153,7 +153,7 @@ impl World {
         call_for_volume(name.clone(), volume, rng)
     }
 
-    fn create(&mut self, rng: &mut impl Rng) -> Op {
+    fn create(&mut self, rng: &mut impl RngExt) -> Op {
         let snapshot = self.snapshots.iter().choose(rng);
         let volume = self.volumes.iter().choose(rng);
         let (form, least, origin) = match (rng.random_range(0..6), snapshot, volume) {
@@ -174,7 +174,7 @@ impl World {
         }
     }
 
-    fn snapshot_op(&mut self, rng: &mut impl Rng) -> Option<Op> {
+    fn snapshot_op(&mut self, rng: &mut impl RngExt) -> Option<Op> {
         let known = self.snapshots.keys().choose(rng).cloned();
         match rng.random_range(0..3) {
             0 => known.map(Op::DeleteSnap),
@@ -195,7 +195,7 @@ impl World {
     }
 
     /// A call that must be refused, or that has nothing to do.
-    fn invalid_call(&mut self, rng: &mut impl Rng) -> Op {
+    fn invalid_call(&mut self, rng: &mut impl RngExt) -> Op {
         let nobody = format!("{}-nobody", self.prefix);
         let some = self.volumes.iter().choose(rng);
         match (rng.random_range(0..7), some) {
@@ -363,7 +363,7 @@ impl World {
     }
 
     /// The calls that detach every volume and then delete everything in random order.
-    pub(super) fn teardown(&self, rng: &mut impl Rng) -> Vec<Op> {
+    pub(super) fn teardown(&self, rng: &mut impl RngExt) -> Vec<Op> {
         let mut ops = Vec::new();
         for (name, volume) in &self.volumes {
             if let Some(on) = &volume.on {
@@ -382,7 +382,7 @@ impl World {
 }
 
 /// A call for this volume: the next one of its life, its reverse, or a repetition of the last one.
-fn call_for_volume(name: String, volume: &Volume, rng: &mut impl Rng) -> Op {
+fn call_for_volume(name: String, volume: &Volume, rng: &mut impl RngExt) -> Op {
     let Some(on) = &volume.on else {
         return match rng.random_range(0..8) {
             0 => Op::Delete(name),

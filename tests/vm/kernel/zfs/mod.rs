@@ -199,7 +199,7 @@ fn noise(seed: u64, length: usize) -> Vec<u8> {
         })
         .collect();
     let mut bytes = block.repeat(length.div_ceil(BLOCK));
-    for (number, block) in bytes.chunks_exact_mut(4096).enumerate() {
+    for (number, block) in bytes.as_chunks_mut::<4096>().0.iter_mut().enumerate() {
         block[..8].copy_from_slice(&(number as u64).to_le_bytes());
     }
     bytes.truncate(length);

@@ -86,7 +86,7 @@ impl CircuitBreaker {
             let timeout_message = "the login to OpenBao takes long: it is tried again";
             let lock = self.first_login.lock("", deadline);
             let lock = lock.map_err(|_| Failure::transient(reason::KEY_SOURCE, timeout_message))?;
-            turn = Some(lock).filter(|_| is_unverified());
+            turn = is_unverified().then_some(lock);
         }
         self.state.locked().begin(stamp, Instant::now())?;
         let outcomes = job();

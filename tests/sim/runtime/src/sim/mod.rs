@@ -17,8 +17,8 @@ use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
-use rand::{RngCore as _, SeedableRng as _};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep_until};
 
 pub(crate) use self::coroutine::Coroutine;
