@@ -13,6 +13,7 @@
 
 mod blackhole;
 pub(crate) mod connections;
+mod dump;
 mod echo;
 mod ffi;
 mod own_address;
@@ -38,7 +39,7 @@ pub use self::connections::{Connection, SocketId, connections, connections_at, c
 pub use self::echo::{Echo, echo};
 pub use self::own_address::OwnAddress;
 pub use self::route::{Route, route};
-use self::rtnl::{SUBJECT, runtime};
+use self::rtnl::{SUBJECT, runtime, socket_error};
 use crate::error::{SysError, errno_of};
 
 /// Whether a server could listen on `address`. The port is ignored.
@@ -86,8 +87,8 @@ pub enum AddressEvent {
 
 /// Subscribes to notifications of new and removed addresses, on the caller's Tokio runtime.
 pub fn address_events() -> Result<impl Stream<Item = AddressEvent> + Send + Unpin, SysError> {
-    let (connection, _, messages) = new_multicast_connection(&[Ipv4Ifaddr, Ipv6Ifaddr])
-        .map_err(|error| SysError::os("socket", SUBJECT, error))?;
+    let (connection, _, messages) =
+        new_multicast_connection(&[Ipv4Ifaddr, Ipv6Ifaddr]).map_err(socket_error)?;
     tokio::spawn(connection);
     // An error is the last item, after the socket has failed.
     let messages = messages.map_while(Result::ok);

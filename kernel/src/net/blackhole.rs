@@ -5,13 +5,13 @@
 //! Changing a rule needs `CAP_NET_ADMIN`; looking for one does not.
 
 use std::net::{IpAddr, SocketAddr};
-use std::pin::pin;
 
+use netlink_packet_route::RouteNetlinkMessage::{GetRule, NewRule};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use netlink_packet_route::{AddressFamily, IpProtocol};
 use nix::errno::Errno;
-use tokio_stream::StreamExt;
 
+use super::dump;
 use super::rtnl::request;
 use crate::error::SysError;
 
@@ -45,24 +45,15 @@ pub fn unblackhole(address: SocketAddr) -> Result<bool, SysError> {
 /// of policy rules.
 pub fn is_blackholed(address: SocketAddr) -> Result<bool, SysError> {
     let ours = rule(address);
-    let found = request("RTM_GETRULE", async |handle| {
-        let mut rules = pin!(
-            handle
-                .rule()
-                .dump()
-                .match_family(ours.header.family)
-                .execute()
-        );
-        while let Some(rule) = rules.next().await {
-            if is_same(&rule?, &ours) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    let mut family = RuleMessage::default();
+    family.header.family = ours.header.family;
+    let found = dump::find("RTM_GETRULE", &GetRule(family), |entry| match entry {
+        NewRule(rule) if is_same(&rule, &ours) => Some(rule),
+        _ => None,
     });
     match found {
         Err(error) if is_unsupported(error.errno) => Ok(false),
-        outcome => outcome,
+        outcome => outcome.map(|rule| rule.is_some()),
     }
 }
 

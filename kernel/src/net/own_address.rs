@@ -4,9 +4,9 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::pin::pin;
 use std::str::FromStr;
 
+use netlink_packet_route::RouteNetlinkMessage::{GetAddress, NewAddress};
 use netlink_packet_route::address::{AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::LinkAttribute;
 use nix::errno::Errno;
@@ -15,11 +15,10 @@ use nix::sys::socket::{
     AddressFamily, SockFlag, SockProtocol, SockType, SockaddrIn6, bind, socket,
 };
 use rustix::net::sockopt::set_ipv6_multicast_hops;
-use tokio_stream::StreamExt;
 
-use super::address_in;
 use super::ffi::send_frame;
 use super::rtnl::{link_attributes, request};
+use super::{address_in, dump};
 use crate::error::SysError;
 
 /// A floating IP address with its prefix length.
@@ -97,7 +96,7 @@ impl OwnAddress {
             return Ok(false);
         };
         request("RTM_DELADDR", async |handle| {
-            handle.address().del(own.clone()).execute().await
+            handle.address().del(own).execute().await
         })
         .map_err(|error| error.with_detail(self.to_string()))?;
         Ok(true)
@@ -110,7 +109,20 @@ impl OwnAddress {
 
     /// The kernel's entry for the address, if it is assigned to an interface.
     fn find_here(&self) -> Result<Option<AddressMessage>, SysError> {
-        find_address(|ip| ip == self.ip)
+        self.find_entry(|ip| ip == self.ip)
+    }
+
+    /// The kernel's entry for the first address of the same family that matches.
+    fn find_entry(
+        &self,
+        matches: impl Fn(IpAddr) -> bool,
+    ) -> Result<Option<AddressMessage>, SysError> {
+        let mut family = AddressMessage::default();
+        family.header.family = self.ip.into();
+        dump::find("RTM_GETADDR", &GetAddress(family), |entry| match entry {
+            NewAddress(entry) if address_in(&entry).is_some_and(&matches) => Some(entry),
+            _ => None,
+        })
     }
 
     /// Tells the other machines on the network that the address has moved here, with an ARP announcement (RFC 5227) or an unsolicited
@@ -131,7 +143,8 @@ impl OwnAddress {
             return if_nametoindex(name.as_str())
                 .map_err(|errno| SysError::new("if_nametoindex", name, errno));
         }
-        let in_same_network = find_address(|other| is_same_network(other, self.ip, self.prefix))?;
+        let in_same_network =
+            self.find_entry(|other| is_same_network(other, self.ip, self.prefix))?;
         in_same_network.map(|a| a.header.index).ok_or_else(|| {
             SysError::new("recvmsg", self, Errno::ENODEV).with_detail(
                 "no interface of this machine has an address in this network: name one, as in 10.0.0.50/24@eth1",
@@ -147,19 +160,6 @@ fn is_same_network(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
     };
     let ((one, one_is_v4), (other, other_is_v4)) = (bits(one), bits(other));
     one_is_v4 == other_is_v4 && (one ^ other).leading_zeros() >= u32::from(prefix)
-}
-
-/// The kernel's entry for the first address that matches. We stop reading there, so the rest of the list is free to change.
-fn find_address(matches: impl Fn(IpAddr) -> bool) -> Result<Option<AddressMessage>, SysError> {
-    request("RTM_GETADDR", async |handle| {
-        let mut entries = pin!(handle.address().dump().execute());
-        while let Some(entry) = entries.try_next().await? {
-            if address_in(&entry).is_some_and(&matches) {
-                return Ok(Some(entry));
-            }
-        }
-        Ok(None)
-    })
 }
 
 /// The MAC address of an interface; zeros if it has none, like the loopback interface.

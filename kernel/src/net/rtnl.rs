@@ -1,10 +1,11 @@
 //! Requests to the routing interface of the kernel (`NETLINK_ROUTE`, rtnetlink(7)).
 
+use std::io;
 use std::pin::pin;
-use std::time::{Duration, Instant};
 
 use netlink_packet_route::link::LinkAttribute;
 use nix::errno::Errno;
+use rtnetlink::proto::NetlinkProtoError;
 use rtnetlink::{Error, Handle, new_connection};
 use tokio::runtime::{Builder, Runtime};
 use tokio_stream::StreamExt;
@@ -14,32 +15,20 @@ use crate::error::SysError;
 /// The subject of system call errors.
 pub(super) const SUBJECT: &str = "NETLINK_ROUTE";
 
-/// How long we ask again for a list that keeps changing while the kernel sends it (`NLM_F_DUMP_INTR`).
-const DUMP_LIMIT: Duration = Duration::from_secs(5);
-
-/// Makes a request, and waits for the reply. The kernel replies at once. Must not be called from
+/// Makes requests, and waits for the replies. The kernel replies at once. Must not be called from
 /// an asynchronous task.
 pub(super) fn request<T>(
     message_type: &str,
-    ask: impl AsyncFn(Handle) -> Result<T, Error>,
+    requests: impl AsyncFnOnce(Handle) -> Result<T, Error>,
 ) -> Result<T, SysError> {
-    let deadline = Instant::now() + DUMP_LIMIT;
-    loop {
-        // A new socket for each try, because the last one is still in the middle of its list. It is closed with the runtime.
-        let runtime = runtime()?;
-        let _entered = runtime.enter();
-        let (connection, handle, _) =
-            new_connection().map_err(|e| SysError::os("socket", SUBJECT, e))?;
+    runtime()?.block_on(async {
+        let (connection, handle, _) = new_connection().map_err(socket_error)?;
         tokio::spawn(connection);
-        match runtime.block_on(ask(handle)) {
-            Ok(reply) => return Ok(reply),
-            Err(Error::IncompleteDump) if Instant::now() < deadline => {}
-            Err(error) => {
-                let subject = format!("{SUBJECT} {message_type}");
-                return Err(SysError::new("sendmsg", subject, errno_of(&error)));
-            }
-        }
-    }
+        let subject = format!("{SUBJECT} {message_type}");
+        requests(handle)
+            .await
+            .map_err(|error| SysError::new("sendmsg", subject, errno_of(&error)))
+    })
 }
 
 /// The attributes of the interface with this index; none if the kernel returns no interface.
@@ -57,12 +46,19 @@ pub(super) fn runtime() -> Result<Runtime, SysError> {
     runtime.map_err(|error| SysError::os("epoll_create1", SUBJECT, error))
 }
 
-/// The errno with which the kernel rejected a request, such as `ENETUNREACH` for a missing route. `EAGAIN` for a list that kept
-/// changing, and `EBADMSG` for any other error.
+/// The error for a socket that could not be opened. The crate `rtnetlink` has wrapped the kernel's error twice.
+pub(super) fn socket_error(error: io::Error) -> SysError {
+    let error = match error.downcast() {
+        Ok(NetlinkProtoError::SocketIo(error)) | Err(error) => error,
+        Ok(other) => io::Error::other(other),
+    };
+    SysError::os("socket", SUBJECT, error)
+}
+
+/// The errno with which the kernel rejected a request, such as `ENETUNREACH` for a missing route. `EBADMSG` for any other error.
 fn errno_of(error: &Error) -> Errno {
     match error {
         Error::NetlinkError(reply) => Errno::from_raw(-reply.code),
-        Error::IncompleteDump => Errno::EAGAIN,
         _ => Errno::EBADMSG,
     }
 }

@@ -39,6 +39,7 @@ use resume::Passed;
 
 /// For tier `host`, whose tests compare with these programs.
 const HOST_TOOLS: &[Tool] = &[
+    tool("ip", "iproute2"),
     tool("mke2fs", "e2fsprogs"),
     tool("mkfs.xfs", "xfsprogs"),
     tool("unshare", "util-linux"),
