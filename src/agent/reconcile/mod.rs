@@ -36,6 +36,7 @@ use self::object::Reconciled;
 use self::pass::Pass;
 use self::pool_gates::PoolGates;
 use self::progress::Progress;
+use self::rollbacks::SentAdmissions;
 use self::scans::Scans;
 use self::snapshot_moves::SnapshotMoves;
 use self::stale_mounts::StaleMounts;
@@ -131,6 +132,7 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) pool_gates: PoolGates,
     pub(crate) claims: Claims,
     pub(crate) progress: Progress,
+    pub(crate) sent_admissions: SentAdmissions,
     pub(crate) stale_mounts: StaleMounts,
     pub(crate) new_volumes: NewVolumes,
     pub(crate) withheld: Withheld,
@@ -178,6 +180,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             pool_gates: PoolGates::default(),
             claims: Claims::default(),
             progress: Progress::default(),
+            sent_admissions: SentAdmissions::default(),
             stale_mounts: StaleMounts::default(),
             new_volumes: NewVolumes::default(),
             withheld: Withheld::default(),

@@ -50,6 +50,8 @@ pub(crate) trait Reconciled: Object {
     fn kept_data(&self) -> Option<Event> {
         None
     }
+    /// Called on the new state before its status is sent to the store. Others can act on it from then on, even if no reply comes.
+    fn note_sent<S: Store, H: Host>(&self, _reconciler: &Reconciler<S, H>) {}
     /// Called after a status change was stored, so that the host can record what it needs of that change.
     fn note_stored<S: Store, H: Host>(&self, _before: &Self, _reconciler: &Reconciler<S, H>) {}
     /// Called before an act, which is not carried out if this fails.

@@ -208,6 +208,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
             Step::Status(status) => {
                 let mut wanted = T::clone(object);
                 wanted.status_mut().clone_from(status);
+                wanted.note_sent(reconciler);
                 let write = T::objects(&*reconciler.store).update_status(wanted);
                 let written = reconciler.runtime.block_on(write)?;
                 written.note_stored(object, reconciler);

@@ -280,7 +280,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 
     /// Declares stale mounts in the dataset of a volume whose status this host may not write.
     pub(super) fn declare_in_dataset(&self, volume: &Volume, cause: &str) -> Result<(), Failure> {
-        self.record_stale_mounts(volume, cause);
+        self.record_stale_mounts(volume, &volume.admissions(), cause);
         let deadline = clock::now() + DEADLINE;
         match self.host.await_ended(&volume.dataset(), deadline) {
             FenceRecord::Written => Ok(()),

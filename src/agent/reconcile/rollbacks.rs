@@ -3,20 +3,53 @@
 //! A running agent gets an event, and then raises the counter of the pool's progress. So a rollback after the last rise is one that no agent
 //! has answered.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Mutex;
 
 use super::Reconciler;
 use super::progress::check_readable;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
-use crate::model::volume::Volume;
+use crate::model::volume::{Admission, Volume};
 use crate::model::{event, names};
+use crate::ops::Locked as _;
 use crate::store::{Objects as _, Store, time};
+
+/// The admissions in the last status that was sent for each volume.
+///
+/// A node can mount as soon as the store has its admission. The event loop learns of it only when the reconcile ends, and even later if
+/// the store's reply is lost.
+#[derive(Debug, Default)]
+pub(crate) struct SentAdmissions(Mutex<HashMap<String, Vec<Admission>>>);
+
+impl SentAdmissions {
+    pub(crate) fn note(&self, volume: &Volume) {
+        let name = volume.metadata.name.clone();
+        self.0.locked().insert(name, volume.admissions());
+    }
+
+    pub(crate) fn forget(&self, name: &str) {
+        self.0.locked().remove(name);
+    }
+
+    /// The admissions of this state of a volume, and those that the store may have got since.
+    fn join(&self, volume: &Volume) -> Vec<Admission> {
+        let mut admissions = volume.admissions();
+        let all = self.0.locked();
+        for sent in all.get(&volume.metadata.name).into_iter().flatten() {
+            if !admissions.contains(sent) {
+                admissions.push(sent.clone());
+            }
+        }
+        admissions
+    }
+}
 
 impl<S: Store, H: Host> Reconciler<S, H> {
     /// Notes that the volume's dataset was just rolled back. This does not wait for the store.
     pub(crate) fn note_rolled_back(&self, volume: &Volume) {
-        self.record_stale_mounts(volume, &cause(volume));
+        let admissions = self.sent_admissions.join(volume);
+        self.record_stale_mounts(volume, &admissions, &cause(volume));
         self.warn_local_pods(volume);
     }
 

@@ -19,9 +19,9 @@ use crate::store::{Store, stale_mounts};
 pub(crate) struct StaleMounts(Mutex<HashMap<String, (Vec<Admission>, String)>>);
 
 impl StaleMounts {
-    /// Notes that the admissions that the volume has now are stale.
-    pub(crate) fn add(&self, volume: &Volume, cause: &str) {
-        let entry = (volume.admissions(), cause.to_owned());
+    /// Notes that these admissions of the volume are stale.
+    fn add(&self, volume: &Volume, admissions: Vec<Admission>, cause: &str) {
+        let entry = (admissions, cause.to_owned());
         self.0.locked().insert(volume.metadata.name.clone(), entry);
     }
 
@@ -39,7 +39,8 @@ impl StaleMounts {
             return;
         };
         if self.cause(volume).is_none() {
-            self.add(volume, &format!("{} {cause}", volume.dataset()));
+            let cause = format!("{} {cause}", volume.dataset());
+            self.add(volume, volume.admissions(), &cause);
         }
     }
 
@@ -87,14 +88,19 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     pub(super) fn declare_stale_mounts(&self, volume: Volume, cause: &str) -> Result<(), Failure> {
         let declare = stale_mounts::declare(self.store.volumes(), volume, cause);
         if let Some(volume) = self.runtime.block_on(declare).map_err(Failure::kernel)? {
-            self.stale_mounts.add(&volume, cause);
+            self.stale_mounts.add(&volume, volume.admissions(), cause);
         }
         Ok(())
     }
 
     /// Notes stale mounts, and has the dataset record them. That outlasts this agent, even if the store has not heard of them.
-    pub(crate) fn record_stale_mounts(&self, volume: &Volume, cause: &str) {
-        self.stale_mounts.add(volume, cause);
+    pub(crate) fn record_stale_mounts(
+        &self,
+        volume: &Volume,
+        admissions: &[Admission],
+        cause: &str,
+    ) {
+        self.stale_mounts.add(volume, admissions.to_vec(), cause);
         // A rewind can have given a volume that is moving here its first name again. A name that does not exist is skipped.
         let first_name = || {
             format!(
@@ -105,8 +111,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         };
         let first_name = volume.is_incoming().then(first_name);
         for dataset in first_name.into_iter().chain([volume.dataset()]) {
-            for admission in volume.admissions() {
-                for entry in [ended::entry(&admission), ended::stale_entry(&admission)] {
+            for admission in admissions {
+                for entry in [ended::entry(admission), ended::stale_entry(admission)] {
                     self.host.record_ended(&dataset, entry);
                 }
             }

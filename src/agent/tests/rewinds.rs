@@ -1,5 +1,6 @@
 //! A pool, a zvol or the store goes back in time (rules 4 and 14).
 
+use std::sync::Once;
 use std::thread;
 
 use super::sim::agent::SimAgent;
@@ -292,6 +293,41 @@ fn rule_14_a_rollback_is_reported_even_if_the_pool_is_slow() {
         assert_eq!(exported(&agent.host), [new.nsid]);
         assert!(current(&agent).condition(LOST_CONDITION).is_some());
     }
+}
+
+/// A node can mount as soon as its admission is stored, even if the agent gets the reply to that write late or never.
+#[test]
+fn rule_14_a_rollback_ends_a_mount_whose_admission_was_not_confirmed_to_the_agent() {
+    for is_restarted in [false, true] {
+        let mut agent = published("", AttachMode::Pooled);
+        give_to(&agent, &[]);
+        let last_read = current(&agent);
+        give_to(&agent, &["node0"]);
+        let old = admission(&agent);
+        agent.reconciler.note_rolled_back(&last_read);
+        if is_restarted {
+            start_again(&mut agent);
+        }
+        agent.reconcile::<Volume>("v");
+        let new = admission(&agent);
+        assert_ne!(new.nsid, old.nsid, "{is_restarted}");
+        assert_eq!(exported(&agent.host), [new.nsid]);
+        assert!(current(&agent).condition(LOST_CONDITION).is_some());
+    }
+}
+
+#[test]
+fn a_rollback_during_an_admission_costs_no_mount_if_that_is_not_stored_yet() {
+    let agent = published("", AttachMode::Pooled);
+    give_to(&agent, &[]);
+    let last_read = current(&agent);
+    let reconciler = agent.reconciler.clone();
+    let first_act = Once::new();
+    let roll_back = move || first_act.call_once(|| reconciler.note_rolled_back(&last_read));
+    *agent.host.check.lock().unwrap() = Some(Box::new(roll_back));
+    give_to(&agent, &["node0"]);
+    assert_eq!(exported(&agent.host), [admission(&agent).nsid]);
+    assert!(current(&agent).condition(LOST_CONDITION).is_none());
 }
 
 fn published_for(read_only: bool) -> SimAgent {

@@ -80,6 +80,10 @@ impl Reconciled for Volume {
         event::kept_data::of_volume(self)
     }
 
+    fn note_sent<S: Store, H: Host>(&self, reconciler: &Reconciler<S, H>) {
+        reconciler.sent_admissions.note(self);
+    }
+
     fn note_stored<S: Store, H: Host>(&self, before: &Self, reconciler: &Reconciler<S, H>) {
         reconciler.record_ended_by_status(before, self);
     }
@@ -105,6 +109,7 @@ impl Reconciled for Volume {
 
     fn note_forgotten<S: Store, H: Host>(name: &str, reconciler: &Reconciler<S, H>) {
         reconciler.filesystems.forget(name);
+        reconciler.sent_admissions.forget(name);
         reconciler.stale_mounts.forget(name);
         reconciler.new_volumes.forget(name);
         if let Some(access) = &reconciler.access {

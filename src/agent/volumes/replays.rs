@@ -45,7 +45,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         if is_stale {
             let cause = format!("ZFS could not replay the log of {}", volume.dataset());
             tracing::warn!("{cause}: the mounts of this volume are ended");
-            self.record_stale_mounts(volume, &cause);
+            self.record_stale_mounts(volume, &volume.admissions(), &cause);
         }
         Ok(is_stale)
     }

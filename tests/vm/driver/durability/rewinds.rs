@@ -72,6 +72,37 @@ pub(super) fn write_to(volume: &TestVolume<'_>) -> anyhow::Result<String> {
     ))
 }
 
+/// The hold stands for an API server that has stored the admission, but is slow to say so.
+#[test]
+fn rule_14_a_rollback_ends_a_mount_that_began_before_the_agent_has_finished_its_admission() {
+    let mut fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    fleet.storage.stop().unwrap();
+    let holds = [("ZVOLT_HOLD_IN", "/run/holds")];
+    fleet.storage.start_with(&holds).unwrap();
+    fleet.controller = fleet.storage.csi().unwrap();
+    let volume = fleet.create(&Wanted::named("pvc-early").fs(RAW));
+    let snapshot = "tank/csi/block/pvc-early@empty";
+    let hold = "/run/holds/pvc-early@store.status";
+    let prepare = format!("zfs snapshot {snapshot} && mkdir -p /run/holds && touch {hold}");
+    storage.ok(&prepare).unwrap();
+    volume.attach_and_mount("node0");
+    write_to(&volume).unwrap();
+
+    // The agent must get the event before the hold ends.
+    let rollback = format!(
+        "test -e {hold}.held && zfs rollback {snapshot} && zfs destroy {snapshot} && sleep 3 && rm -r /run/holds"
+    );
+    storage.ok(&rollback).unwrap();
+    wait_for_loss(storage, &volume.id, "was rolled back");
+    assert!(write_to(&volume).is_err(), "the old mount goes on");
+    volume.unpublish("node0").unwrap();
+    retry_while_busy(|| volume.unstage("node0"));
+    volume.detach("node0").unwrap();
+    volume.delete();
+    fleet.assert_clean();
+}
+
 #[test]
 fn rule_14_a_rollback_while_no_agent_runs_ends_only_the_mounts_that_are_older() {
     let mut fleet = Fleet::fresh();
