@@ -37,8 +37,9 @@ pub use system::System;
 const FORMAT: &str = "1";
 /// The script that only Vagrant runs.
 const VAGRANT_ONLY: &str = "packages.sh";
-/// Where the tree has `dkms.mk` while it is built.
-const MAKEFILE: &str = "/dkms.mk";
+/// The files that shorten the build of ZFS. They are in the tree's root folder while it is built.
+const SHORTCUTS: [&str; 2] = [MAKEFILE, "precompile.sh"];
+const MAKEFILE: &str = "dkms.mk";
 
 /// How long a command takes that has to build the image, as the end of a sentence.
 pub const FIRST_RUN: &str = "some 15 minutes on two cores, because the machines' disk image with ZFS has to be built.\n\
@@ -123,8 +124,12 @@ impl Recipe {
         let scripts = workspace().join("vagrant/provision");
         let packages = system.packages(listed_packages(&scripts.join("packages.txt"))?);
         let packages = packages.join(",");
-        let makefile = fs::read_to_string(scripts.join("dkms.mk")).context("read dkms.mk")?;
-        let mut inputs = vec![FORMAT, system.suite(), &packages, &makefile];
+        let mut shortcuts = String::new();
+        for name in SHORTCUTS {
+            shortcuts +=
+                &fs::read_to_string(scripts.join(name)).with_context(|| format!("read {name}"))?;
+        }
+        let mut inputs = vec![FORMAT, system.suite(), &packages, &shortcuts];
         let sources = system.sources();
         inputs.extend(sources.iter().map(String::as_str));
         let tree_key = key_of(&inputs);
@@ -214,15 +219,13 @@ fn image_key(tree_key: &str, scripts: &Path) -> Result<String> {
 }
 
 fn build_tree(dir: &Path, recipe: &Recipe) -> Result<()> {
-    let makefile = recipe.scripts.join("dkms.mk");
-    let upload = format!(
-        "--setup-hook=upload {} {MAKEFILE}",
-        quote(&makefile.to_string_lossy())
-    );
-    let remove = format!("--customize-hook=rm \"$1\"{MAKEFILE}");
+    let mut hooks = Vec::new();
+    for name in SHORTCUTS {
+        let file = quote(&recipe.scripts.join(name).to_string_lossy());
+        hooks.push(format!("--setup-hook=upload {file} /{name}"));
+        hooks.push(format!("--customize-hook=rm \"$1\"/{name}"));
+    }
     let mut options = vec![
-        &upload,
-        &remove,
         "--variant=minbase",
         "--components=main,contrib",
         NO_RECOMMENDS,
@@ -231,9 +234,9 @@ fn build_tree(dir: &Path, recipe: &Recipe) -> Result<()> {
         "--dpkgopt=path-exclude=/usr/share/locale/*",
     ];
     let sources = recipe.system.sources();
-    options.extend(sources.iter().map(String::as_str));
+    options.extend(hooks.iter().chain(&sources).map(String::as_str));
     let (suite, tree) = (recipe.system.suite(), dir.join("tree.tar"));
-    let variables = [format!("MAKEFILES={MAKEFILE}")];
+    let variables = [format!("MAKEFILES=/{MAKEFILE}")];
     mmdebstrap_of(
         suite,
         &variables,
