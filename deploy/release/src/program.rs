@@ -138,7 +138,7 @@ fn set_flags(mut cargo: Command, source: &Path) -> Result<Command> {
     let layout = sources[0].0.join("deploy/release/layout.ld");
     let remapped = sources.map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()));
     let mut flags = remapped.to_vec();
-    // Without a build ID, debhelper silently makes no package of debug symbols. Debian's GCC asks for one by default, but others do not.
+    // Without a build ID, debhelper makes no package of debug symbols. Debian's GCC asks for one by default, but others do not.
     flags.push("-Clink-arg=-Wl,--build-id=sha1".to_owned());
     if *lock(&PROFILE) == Profile::Quick {
         flags.extend(LESS_MEMORY.map(str::to_owned));
