@@ -91,6 +91,8 @@ pub trait NfsServer {
     fn load_shares(&self, volumes: &[&Volume]) -> Result<(), Failure>;
     /// Observes how nodes reach a filesystem volume.
     fn shares(&self, volume: &Volume) -> ObservedShares;
+    /// Drops a volume's pending admissions. The next observation makes new ones, with other shares.
+    fn drop_pending_shares(&self, volume: &Volume);
     /// Carries out an act on the NFS server.
     fn act_on_shares(&self, act: &NfsAct) -> Result<(), Failure>;
 }

@@ -4,6 +4,7 @@
 //! has answered.
 
 use std::collections::{BTreeSet, HashMap};
+use std::mem;
 use std::sync::Mutex;
 
 use super::Reconciler;
@@ -15,42 +16,71 @@ use crate::model::{event, names};
 use crate::ops::Locked as _;
 use crate::store::{Objects as _, Store, time};
 
-/// The admissions in the last status that was sent for each volume.
+/// Who is admitted by the last status that was sent for each volume.
 ///
 /// A node can mount as soon as the store has its admission. The event loop learns of it only when the reconcile ends, and even later if
 /// the store's reply is lost.
 #[derive(Debug, Default)]
-pub(crate) struct SentAdmissions(Mutex<HashMap<String, Vec<Admission>>>);
+pub(crate) struct SentAdmissions(Mutex<HashMap<String, Sent>>);
+
+#[derive(Debug)]
+struct Sent {
+    admissions: Vec<Admission>,
+    has_local_pods: bool,
+    /// Whether a rollback has declared one of the admissions stale, although the store may never have got it.
+    is_spoiled: bool,
+}
 
 impl SentAdmissions {
     pub(crate) fn note(&self, volume: &Volume) {
-        let name = volume.metadata.name.clone();
-        self.0.locked().insert(name, volume.admissions());
+        let sent = Sent {
+            admissions: volume.admissions(),
+            has_local_pods: has_local_pods(volume),
+            is_spoiled: false,
+        };
+        self.0.locked().insert(volume.metadata.name.clone(), sent);
     }
 
     pub(crate) fn forget(&self, name: &str) {
         self.0.locked().remove(name);
     }
-
-    /// The admissions of this state of a volume, and those that the store may have got since.
-    fn join(&self, volume: &Volume) -> Vec<Admission> {
-        let mut admissions = volume.admissions();
-        let all = self.0.locked();
-        for sent in all.get(&volume.metadata.name).into_iter().flatten() {
-            if !admissions.contains(sent) {
-                admissions.push(sent.clone());
-            }
-        }
-        admissions
-    }
 }
 
 impl<S: Store, H: Host> Reconciler<S, H> {
-    /// Notes that the volume's dataset was just rolled back. This does not wait for the store.
+    /// Notes that the volume's dataset was just rolled back. This does not wait for the store, which may have a newer state.
     pub(crate) fn note_rolled_back(&self, volume: &Volume) {
-        let admissions = self.sent_admissions.join(volume);
+        let mut admissions = volume.admissions();
+        let mut must_warn = has_local_pods(volume);
+        if let Some(sent) = self
+            .sent_admissions
+            .0
+            .locked()
+            .get_mut(&volume.metadata.name)
+        {
+            for admission in &sent.admissions {
+                if !admissions.contains(admission) {
+                    admissions.push(admission.clone());
+                    sent.is_spoiled = true;
+                }
+            }
+            must_warn |= sent.has_local_pods;
+        }
         self.record_stale_mounts(volume, &admissions, &cause(volume));
-        self.warn_local_pods(volume);
+        if must_warn {
+            self.warn_local_pods(volume);
+        }
+    }
+
+    /// Drops the pending admissions that a rollback has spoiled. Otherwise they would be sent again, only to be ended at once.
+    pub(crate) fn drop_spoiled_admissions(&self, volume: &Volume) {
+        let mut all = self.sent_admissions.0.locked();
+        let sent = all.get_mut(&volume.metadata.name);
+        let is_spoiled = sent.is_some_and(|sent| mem::take(&mut sent.is_spoiled));
+        drop(all);
+        if is_spoiled {
+            self.namespaces.drop_pending(volume);
+            self.host.drop_pending_shares(volume);
+        }
     }
 
     /// Declares the mounts of these datasets stale, which were rolled back without an answer. Returns whether any of them is a volume.
@@ -70,7 +100,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let mut has_declared = false;
         for volume in volumes {
             if volume.is_in_pool(&self.site.node, (pool, guid)) {
-                self.warn_local_pods(&volume);
+                if has_local_pods(&volume) {
+                    self.warn_local_pods(&volume);
+                }
                 self.declare_stale_mounts(volume.clone(), &cause(&volume))?;
                 has_declared = true;
             } else if self.has_come_without_guid(&volume, pool, guid)? {
@@ -90,23 +122,24 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     fn warn_local_pods(&self, volume: &Volume) {
-        if volume
-            .local_consumer()
-            .is_some_and(|local| volume.is_published(&local))
-        {
-            let message = format!(
-                "{}, and pods on the storage host cannot be cut off: stop them at once, and then repeat the rollback",
-                cause(volume)
-            );
-            let mut warned = volume.clone();
-            warned
-                .status
-                .set_writes_lost(&message, volume.metadata.generation, &time::now());
-            for event in event::of_volume(volume, &warned) {
-                self.store.publish_event(event);
-            }
+        let message = format!(
+            "{}, and pods on the storage host cannot be cut off: stop them at once, and then repeat the rollback",
+            cause(volume)
+        );
+        let mut warned = volume.clone();
+        warned
+            .status
+            .set_writes_lost(&message, volume.metadata.generation, &time::now());
+        for event in event::of_volume(volume, &warned) {
+            self.store.publish_event(event);
         }
     }
+}
+
+fn has_local_pods(volume: &Volume) -> bool {
+    volume
+        .local_consumer()
+        .is_some_and(|local| volume.is_published(&local))
 }
 
 fn cause(volume: &Volume) -> String {

@@ -307,6 +307,8 @@ fn rule_14_a_rollback_ends_a_mount_whose_admission_was_not_confirmed_to_the_agen
         agent.reconciler.note_rolled_back(&last_read);
         if is_restarted {
             start_again(&mut agent);
+            // The event loop has each zvol in use read once after its start.
+            agent.reconciler.note_sync_relaxed(&current(&agent));
         }
         agent.reconcile::<Volume>("v");
         let new = admission(&agent);
@@ -326,6 +328,34 @@ fn a_rollback_during_an_admission_costs_no_mount_if_that_is_not_stored_yet() {
     let roll_back = move || first_act.call_once(|| reconciler.note_rolled_back(&last_read));
     *agent.host.check.lock().unwrap() = Some(Box::new(roll_back));
     give_to(&agent, &["node0"]);
+    assert_eq!(exported(&agent.host), [admission(&agent).nsid]);
+    assert!(current(&agent).condition(LOST_CONDITION).is_none());
+}
+
+#[test]
+fn a_rollback_warns_a_pod_on_the_storage_host_whose_admission_was_not_confirmed_to_the_agent() {
+    let agent = published("", AttachMode::Pooled);
+    give_to(&agent, &[]);
+    let last_read = current(&agent);
+    give_to(&agent, &["storage0"]);
+    agent.reconciler.note_rolled_back(&last_read);
+    let events = agent.store.events.lock().unwrap();
+    assert!(events.iter().any(|event| event.reason == "WriteCacheLost"));
+}
+
+#[test]
+fn a_rollback_after_a_failed_write_of_an_admission_costs_no_mount() {
+    let agent = published("", AttachMode::Pooled);
+    give_to(&agent, &[]);
+    let last_read = current(&agent);
+    *agent.host.failing_act.lock().unwrap() = Some(("store", 2, Failure::kernel("down")));
+    give_to(&agent, &["node0"]);
+    agent.reconciler.note_rolled_back(&last_read);
+    // The pool is slow to write the record.
+    for zvol in agent.host.world.lock().unwrap().zvols.values_mut() {
+        zvol.properties.remove(&property_name(ENDED));
+    }
+    agent.reconcile::<Volume>("v");
     assert_eq!(exported(&agent.host), [admission(&agent).nsid]);
     assert!(current(&agent).condition(LOST_CONDITION).is_none());
 }

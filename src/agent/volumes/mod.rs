@@ -147,6 +147,7 @@ impl Reconciled for Volume {
             pass.volume_lock = Some(reconciler.lock_volume(&self.metadata.name, pass.deadline)?);
         }
         reconciler.record_unheard_fences(self);
+        reconciler.drop_spoiled_admissions(self);
         let mut seen = reconciler.observe_export(self, &mut pass.operation.timeline)?;
         for round in 0..MAX_OBSERVATIONS {
             let next = plan::plan(self, &seen, &reconciler.site)?;

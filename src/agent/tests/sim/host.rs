@@ -354,6 +354,8 @@ impl NfsServer for SimHost {
         ObservedShares::default()
     }
 
+    fn drop_pending_shares(&self, _volume: &Volume) {}
+
     fn act_on_shares(&self, act: &NfsAct) -> Result<(), Failure> {
         panic!("no filesystem volume is simulated: {act:?}")
     }

@@ -274,6 +274,10 @@ impl NfsServer for SimHost {
         self.nfs.shares.lock().unwrap().observe(volume, is_served)
     }
 
+    fn drop_pending_shares(&self, volume: &Volume) {
+        self.nfs.shares.lock().unwrap().drop_pending(volume);
+    }
+
     fn act_on_shares(&self, act: &NfsAct) -> Result<(), Failure> {
         check_clients(&self.access, act)?;
         match act {

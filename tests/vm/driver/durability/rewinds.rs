@@ -72,15 +72,21 @@ pub(super) fn write_to(volume: &TestVolume<'_>) -> anyhow::Result<String> {
     ))
 }
 
-/// The hold stands for an API server that has stored the admission, but is slow to say so.
-#[test]
-fn rule_14_a_rollback_ends_a_mount_that_began_before_the_agent_has_finished_its_admission() {
+/// A fleet whose agent can be held by files in `/run/holds`.
+fn fleet_with_holds() -> Fleet {
     let mut fleet = Fleet::fresh();
-    let storage = fleet.vm("storage0");
     fleet.storage.stop().unwrap();
     let holds = [("ZVOLT_HOLD_IN", "/run/holds")];
     fleet.storage.start_with(&holds).unwrap();
     fleet.controller = fleet.storage.csi().unwrap();
+    fleet
+}
+
+/// The hold stands for an API server that has stored the admission, but is slow to say so.
+#[test]
+fn rule_14_a_rollback_ends_a_mount_that_began_before_the_agent_has_finished_its_admission() {
+    let fleet = fleet_with_holds();
+    let storage = fleet.vm("storage0");
     let volume = fleet.create(&Wanted::named("pvc-early").fs(RAW));
     let snapshot = "tank/csi/block/pvc-early@empty";
     let hold = "/run/holds/pvc-early@store.status";
@@ -99,6 +105,36 @@ fn rule_14_a_rollback_ends_a_mount_that_began_before_the_agent_has_finished_its_
     volume.unpublish("node0").unwrap();
     retry_while_busy(|| volume.unstage("node0"));
     volume.detach("node0").unwrap();
+    volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn a_rollback_while_the_store_refuses_the_admission_to_a_share_costs_no_mount() {
+    let fleet = fleet_with_holds();
+    let storage = fleet.vm("storage0");
+    let volume = fleet.create(&Wanted::named("pvc-refused").fs(SHARED));
+    let snapshot = "tank/csi/fs/pvc-refused@empty";
+    let hold = "/run/holds/pvc-refused@nfs.export";
+    let prepare = format!("zfs snapshot {snapshot} && mkdir -p /run/holds && touch {hold}");
+    storage.ok(&prepare).unwrap();
+    let hasty = fleet.controller.within(Duration::from_secs(3));
+    hasty
+        .controller_publish(&volume.id, "node0", SHARED)
+        .unwrap_err();
+    SOON.until_ok(storage, &format!("test -e {hold}.held"));
+
+    let object = format!("{STORE}/volumes/{}.json", volume.id);
+    let rollback = format!(
+        "chattr +i {object} && trap 'chattr -i {object}' EXIT && rm -r /run/holds && sleep 5 && \
+         zfs rollback {snapshot} && zfs destroy {snapshot} && sleep 3"
+    );
+    storage.ok(&rollback).unwrap();
+    volume.attach_and_mount("node0");
+    volume.write("node0");
+    let stored = storage.ok(&format!("cat {object}")).unwrap();
+    assert!(!stored.contains("was rolled back"), "{stored}");
+    volume.unmount_and_detach("node0");
     volume.delete();
     fleet.assert_clean();
 }
@@ -219,12 +255,8 @@ impl RolledBack {
     const ID: &str = "pvc-rolled-back";
 
     fn new(is_read_only: bool) -> Self {
-        let mut fleet = Fleet::fresh();
+        let fleet = fleet_with_holds();
         let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
-        fleet.storage.stop().unwrap();
-        let holds = [("ZVOLT_HOLD_IN", "/run/holds")];
-        fleet.storage.start_with(&holds).unwrap();
-        fleet.controller = fleet.storage.csi().unwrap();
         let volume = fleet.create(&Wanted::named(Self::ID).fs(RAW));
         let snapshot = format!("tank/csi/block/{}@empty", Self::ID);
         storage.ok(&format!("zfs snapshot {snapshot}")).unwrap();

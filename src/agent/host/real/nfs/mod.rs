@@ -84,6 +84,10 @@ impl NfsServer for KernelHost {
         self.nfs.observe(volume)
     }
 
+    fn drop_pending_shares(&self, volume: &Volume) {
+        self.nfs.drop_pending(volume);
+    }
+
     fn act_on_shares(&self, act: &NfsAct) -> Result<(), Failure> {
         check_clients(&self.access, act)?;
         self.nfs.act(act)

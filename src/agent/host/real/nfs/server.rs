@@ -223,6 +223,11 @@ impl KernelServer {
         self.shares.locked().observe(volume, is_served)
     }
 
+    /// Drops a volume's pending admissions.
+    pub fn drop_pending(&self, volume: &Volume) {
+        self.shares.locked().drop_pending(volume);
+    }
+
     /// Fails if this volume could not be served.
     pub fn check_usable(&self, volume: &Volume) -> Result<(), Failure> {
         if volume.spec.authentication.is_some() {

@@ -230,6 +230,11 @@ impl Shares {
         seen
     }
 
+    /// Drops a volume's pending admissions. Their shares are then removed like any other without an admission.
+    pub(crate) fn drop_pending(&mut self, volume: &Volume) {
+        self.pending.remove(&volume.metadata.name);
+    }
+
     /// Records that the share's dataset is mounted. Returns the share's previous export settings.
     pub(crate) fn export(&mut self, volume: &SharedVolume) -> Option<SharedVolume> {
         self.late.remove(&volume.share);
