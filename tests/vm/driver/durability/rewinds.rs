@@ -282,7 +282,11 @@ impl RolledBack {
         let rollback = format!(
             "mkdir -p /run/holds && touch {hold} && zfs rollback {snapshot} && zfs destroy {snapshot}"
         );
+        let count = "zfs get -Ho value zfs.csi.randomvariable.co.uk:progress tank/csi";
+        let before = storage.ok(count).unwrap();
         storage.ok(&rollback).unwrap();
+        // Until the counter has risen, the next agent would find the rollback in the pool's history, and not need the dataset's record.
+        SOON.until_ok(storage, &format!("[ $({count}) != {} ]", before.trim()));
         SOON.until_ok(storage, &format!("[ -e {hold}.held ] && zpool sync"));
         this.fleet.storage.kill().unwrap();
         storage.ok("rm -r /run/holds").unwrap();
