@@ -165,7 +165,11 @@ fn fault_a_dataset_that_is_unmounted_comes_back_and_another_nfs_daemon_is_named(
         "{found}"
     );
     assert_ne!(volume.write("node0"), sum, "the node has its answers back");
-    storage.ok("systemctl stop other-mountd").unwrap();
+    // For 30 s the kernel still asks the daemon for the groups of users (`cache_listeners_exist`). Such a request then waits for two
+    // minutes, and no flush ends that. So the next test must not mount a share in that time.
+    storage
+        .ok("systemctl stop other-mountd && sleep 32")
+        .unwrap();
     A_MINUTE.until_ok(storage, &format!("! grep -q 'somebody else' {object}"));
     volume.unmount_and_delete_by(&fleet.controller, "node0");
     fleet.assert_clean();
