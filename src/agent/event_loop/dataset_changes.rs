@@ -61,7 +61,10 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         false
     }
 
+    /// A volume that was last read as new can be in use already, because the reconcile that creates it can go on to admit a node.
     fn serves(&self, volume: &Volume) -> bool {
-        volume.spec.owner_node == self.reconciler.site.node && volume.status.was_ready
+        let sent = &self.reconciler.sent_admissions;
+        volume.spec.owner_node == self.reconciler.site.node
+            && (volume.status.was_ready || sent.admits_anybody(&volume.metadata.name))
     }
 }

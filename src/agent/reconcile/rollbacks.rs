@@ -41,6 +41,12 @@ impl SentAdmissions {
         self.0.locked().insert(volume.metadata.name.clone(), sent);
     }
 
+    pub(crate) fn admits_anybody(&self, name: &str) -> bool {
+        let all = self.0.locked();
+        all.get(name)
+            .is_some_and(|sent| sent.has_local_pods || !sent.admissions.is_empty())
+    }
+
     pub(crate) fn forget(&self, name: &str) {
         self.0.locked().remove(name);
     }

@@ -13,6 +13,7 @@ mod ports;
 mod readiness;
 mod rewinds;
 mod rig;
+mod rollbacks;
 pub(crate) mod sim;
 mod snapshots;
 mod trash;

@@ -1,7 +1,4 @@
-//! A pool, a zvol or the store goes back in time (rules 4 and 14).
-
-use std::sync::Once;
-use std::thread;
+//! A pool or the store goes back in time (rules 4 and 14).
 
 use super::sim::agent::SimAgent;
 use super::write_caches::{
@@ -277,90 +274,7 @@ fn an_expansion_that_a_rewind_has_taken_back_is_repeated() {
     assert_eq!(volume.status.actual_capacity, Some(volume.spec.capacity));
 }
 
-#[test]
-fn rule_14_a_rollback_is_reported_even_if_the_pool_is_slow() {
-    for attach in [AttachMode::Pooled, AttachMode::PerVolume] {
-        let agent = published("", attach);
-        let old = admission(&agent);
-        agent.host.world.lock().unwrap().hung.insert("tank".into());
-        agent.reconciler.note_rolled_back(&current(&agent));
-        agent.reconcile::<Volume>("v");
-        agent.host.world.lock().unwrap().hung.clear();
-        agent.reconcile::<Volume>("v");
-        let new = admission(&agent);
-        assert_ne!(new.nsid, old.nsid);
-        assert_eq!(new.device_guid, old.device_guid);
-        assert_eq!(exported(&agent.host), [new.nsid]);
-        assert!(current(&agent).condition(LOST_CONDITION).is_some());
-    }
-}
-
-/// A node can mount as soon as its admission is stored, even if the agent gets the reply to that write late or never.
-#[test]
-fn rule_14_a_rollback_ends_a_mount_whose_admission_was_not_confirmed_to_the_agent() {
-    for is_restarted in [false, true] {
-        let mut agent = published("", AttachMode::Pooled);
-        give_to(&agent, &[]);
-        let last_read = current(&agent);
-        give_to(&agent, &["node0"]);
-        let old = admission(&agent);
-        agent.reconciler.note_rolled_back(&last_read);
-        if is_restarted {
-            start_again(&mut agent);
-            // The event loop has each zvol in use read once after its start.
-            agent.reconciler.note_sync_relaxed(&current(&agent));
-        }
-        agent.reconcile::<Volume>("v");
-        let new = admission(&agent);
-        assert_ne!(new.nsid, old.nsid, "{is_restarted}");
-        assert_eq!(exported(&agent.host), [new.nsid]);
-        assert!(current(&agent).condition(LOST_CONDITION).is_some());
-    }
-}
-
-#[test]
-fn a_rollback_during_an_admission_costs_no_mount_if_that_is_not_stored_yet() {
-    let agent = published("", AttachMode::Pooled);
-    give_to(&agent, &[]);
-    let last_read = current(&agent);
-    let reconciler = agent.reconciler.clone();
-    let first_act = Once::new();
-    let roll_back = move || first_act.call_once(|| reconciler.note_rolled_back(&last_read));
-    *agent.host.check.lock().unwrap() = Some(Box::new(roll_back));
-    give_to(&agent, &["node0"]);
-    assert_eq!(exported(&agent.host), [admission(&agent).nsid]);
-    assert!(current(&agent).condition(LOST_CONDITION).is_none());
-}
-
-#[test]
-fn a_rollback_warns_a_pod_on_the_storage_host_whose_admission_was_not_confirmed_to_the_agent() {
-    let agent = published("", AttachMode::Pooled);
-    give_to(&agent, &[]);
-    let last_read = current(&agent);
-    give_to(&agent, &["storage0"]);
-    agent.reconciler.note_rolled_back(&last_read);
-    let events = agent.store.events.lock().unwrap();
-    assert!(events.iter().any(|event| event.reason == "WriteCacheLost"));
-}
-
-#[test]
-fn a_rollback_after_a_failed_write_of_an_admission_costs_no_mount() {
-    let agent = published("", AttachMode::Pooled);
-    give_to(&agent, &[]);
-    let last_read = current(&agent);
-    *agent.host.failing_act.lock().unwrap() = Some(("store", 2, Failure::kernel("down")));
-    give_to(&agent, &["node0"]);
-    agent.reconciler.note_rolled_back(&last_read);
-    // The pool is slow to write the record.
-    for zvol in agent.host.world.lock().unwrap().zvols.values_mut() {
-        zvol.properties.remove(&property_name(ENDED));
-    }
-    agent.reconcile::<Volume>("v");
-    assert_eq!(exported(&agent.host), [admission(&agent).nsid]);
-    assert!(current(&agent).condition(LOST_CONDITION).is_none());
-}
-
-fn published_for(read_only: bool) -> SimAgent {
+pub(super) fn published_for(read_only: bool) -> SimAgent {
     let agent = published("", AttachMode::Pooled);
     agent
         .store
@@ -370,63 +284,18 @@ fn published_for(read_only: bool) -> SimAgent {
     agent
 }
 
-#[test]
-fn rule_14_the_next_agent_ends_the_mounts_of_a_volume_that_was_rolled_back() {
-    for read_only in [false, true] {
-        with_each_kill(|acts| {
-            let mut agent = published_for(read_only);
-            let old = admission(&agent);
-            roll_back(&agent);
-            agent.reconciler.note_rolled_back(&current(&agent));
-            agent.kill_after(acts);
-            agent.reconcile::<Volume>("v");
-            let was_killed = agent.is_dead();
-            agent.stop_killing();
-            start_and_check_the_pool(&mut agent);
-            let new = admission(&agent);
-            assert_ne!(new.nsid, old.nsid);
-            assert_eq!(exported(&agent.host), [new.nsid]);
-            // The next agent takes an inaccessible namespace for a fence, and finishes that without asking the pool.
-            let is_reported = current(&agent).condition(LOST_CONDITION).is_some();
-            assert_eq!(is_reported, acts != 1, "{acts}");
-            was_killed
-        });
-    }
-}
-
 /// Leaves what the host knows of a rollback of the volume.
-fn roll_back(agent: &SimAgent) {
+pub(super) fn roll_back(agent: &SimAgent) {
     let mut pool = agent.host.continuity.lock().unwrap();
     pool.progress = Some(5);
     pool.rewinds.of_datasets.insert(current(agent).dataset());
 }
 
 /// An agent that finds all exports in place checks the pool with its first report.
-fn start_and_check_the_pool(agent: &mut SimAgent) {
+pub(super) fn start_and_check_the_pool(agent: &mut SimAgent) {
     start_again(agent);
     agent.reconciler.check_progress("tank", 77).unwrap();
     agent.reconcile::<Volume>("v");
-}
-
-#[test]
-fn rule_14_a_rollback_while_no_agent_runs_ends_the_mounts_of_its_volume() {
-    for has_rebooted in [false, true] {
-        let mut agent = published_for(false);
-        let old = admission(&agent);
-        if has_rebooted {
-            agent.host.reboot();
-            let host = agent.host.clone();
-            let check = move || assert!(!exported(&host).contains(&old.nsid));
-            *agent.host.check.lock().unwrap() = Some(Box::new(check));
-        }
-        roll_back(&agent);
-        start_and_check_the_pool(&mut agent);
-        let new = admission(&agent);
-        assert_ne!(new.nsid, old.nsid);
-        assert!(current(&agent).condition(LOST_CONDITION).is_some());
-        start_and_check_the_pool(&mut agent);
-        assert_eq!(admission(&agent), new, "a rollback is found only once");
-    }
 }
 
 /// Starts an agent that first checks the pool while the Volume is damaged. The old mount must end once it is whole.
@@ -526,127 +395,6 @@ fn the_rollback_of_a_copy_does_not_wait_for_a_volume_that_cannot_be_read() {
     drop(pool);
     *agent.store.volumes.unreadable.lock().unwrap() = Some("odd".into());
     agent.restart();
-    agent.reconciler.check_progress("tank", 77).unwrap();
-}
-
-#[test]
-fn a_rollback_under_an_older_release_or_of_another_dataset_ends_no_mount() {
-    for (progress, dataset) in [(None, "tank/csi/block/v"), (Some(5), "tank/other/v")] {
-        let mut agent = published_for(false);
-        let old = admission(&agent);
-        let mut pool = agent.host.continuity.lock().unwrap();
-        pool.progress = progress;
-        pool.rewinds.of_datasets.insert(dataset.into());
-        drop(pool);
-        start_and_check_the_pool(&mut agent);
-        assert_eq!(admission(&agent), old);
-    }
-}
-
-#[test]
-fn a_reader_does_not_get_the_namespace_of_stale_mounts_again() {
-    let agent = published_for(true);
-    let old = admission(&agent);
-    let readers = current(&agent).status.mapped_initiators;
-    agent.reconciler.note_rolled_back(&current(&agent));
-    agent.reconcile::<Volume>("v");
-    give_to(&agent, &[]);
-    agent.host.world.lock().unwrap().namespace_ids = old.nsid - 1025;
-    agent
-        .store
-        .volumes
-        .change("v", |v| v.status.mapped_initiators = readers);
-    agent.reconcile::<Volume>("v");
-    assert_ne!(admission(&agent).nsid, old.nsid);
-    assert!(current(&agent).condition(LOST_CONDITION).is_none());
-}
-
-/// Begins a rise of the counter, and calls `act` before the pool has written it. Returns when the rise has ended.
-fn during_a_rise<T>(agent: &SimAgent, act: impl FnOnce() -> T) -> T {
-    agent.host.continuity.lock().unwrap().progress = Some(5);
-    agent.reconciler.progress.request_check();
-    let disk = agent.host.continuity.lock().unwrap().disk.clone();
-    let slow = disk.lock().unwrap();
-    agent.reconciler.observe_progress(&[PoolStatus {
-        name: "tank".into(),
-        guid: "77".into(),
-        health: "ONLINE".into(),
-        tenure: 1,
-        ..PoolStatus::default()
-    }]);
-    let outcome = act();
-    drop(slow);
-    while Arc::strong_count(&agent.reconciler) > 1 {
-        thread::yield_now();
-    }
-    outcome
-}
-
-#[test]
-fn the_answer_to_a_rollback_does_not_lower_a_counter_that_is_rising() {
-    let agent = published_for(false);
-    let check = during_a_rise(&agent, || {
-        roll_back(&agent);
-        agent.reconciler.progress.request_check();
-        let reconciler = agent.reconciler.clone();
-        let check = thread::spawn(move || reconciler.check_progress("tank", 77));
-        while current(&agent).condition(STALE_CONDITION).is_none() && !check.is_finished() {
-            thread::yield_now();
-        }
-        check
-    });
-    check.join().unwrap().unwrap();
-    let disk = agent.host.continuity.lock().unwrap().disk.clone();
-    let counts = disk.lock().unwrap();
-    assert!(counts.len() == 2 && counts[0] < counts[1], "{counts:?}");
-}
-
-#[test]
-fn rule_14_a_rise_hides_a_rollback_only_if_no_event_before_it_was_dropped() {
-    for is_heard_after_the_gap in [false, true] {
-        let agent = published_for(false);
-        let (old, progress) = (admission(&agent), &agent.reconciler.progress);
-        during_a_rise(&agent, || roll_back(&agent));
-        if is_heard_after_the_gap {
-            progress.request_check();
-        }
-        progress.note_heard("tank", 6 + JUMP);
-        let check = || {
-            progress.request_check();
-            agent.reconciler.check_progress("tank", 77).unwrap();
-            agent.reconcile::<Volume>("v");
-            admission(&agent)
-        };
-        let new = check();
-        assert_eq!(new.nsid != old.nsid, is_heard_after_the_gap);
-        assert_eq!(check(), new, "a rollback is found only once");
-    }
-}
-
-#[test]
-fn nothing_is_admitted_after_a_check_that_will_find_its_rollback_again() {
-    let agent = published_for(false);
-    roll_back(&agent);
-    agent.reconciler.progress.request_check();
-    let reconciler = agent.reconciler.clone();
-    let miss_events = move || reconciler.progress.request_check();
-    *agent.host.check.lock().unwrap() = Some(Box::new(miss_events));
-    assert!(agent.reconciler.check_progress("tank", 77).is_err());
-    *agent.host.check.lock().unwrap() = None;
-    agent.reconciler.check_progress("tank", 77).unwrap();
-}
-
-#[test]
-fn the_rollback_of_another_dataset_holds_up_no_admission() {
-    let agent = published_for(false);
-    let mut pool = agent.host.continuity.lock().unwrap();
-    pool.progress = Some(5);
-    pool.rewinds.of_datasets.insert("tank/home".into());
-    drop(pool);
-    let reconciler = agent.reconciler.clone();
-    let miss_events = move || reconciler.progress.request_check();
-    *agent.host.check.lock().unwrap() = Some(Box::new(miss_events));
-    agent.reconciler.progress.request_check();
     agent.reconciler.check_progress("tank", 77).unwrap();
 }
 

@@ -77,6 +77,9 @@ impl NvmeTarget for SimHost {
         nqn: &str,
         nsid: u32,
     ) -> Result<Option<ObservedSubsystem>, Failure> {
+        if let Some(hook) = self.before_observing_a_subsystem.get() {
+            hook();
+        }
         let found = self.world.lock().unwrap().subsystems.get(nqn).cloned();
         Ok(found.map(|mut subsystem| {
             subsystem.namespaces.retain(|n| n.nsid == nsid);

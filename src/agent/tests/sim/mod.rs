@@ -13,7 +13,7 @@ pub(crate) mod zfs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use tokio::sync::mpsc::UnboundedSender;
 use uuid::Uuid;
@@ -147,6 +147,8 @@ pub(crate) struct HostState {
     pub(crate) acts_before_kill: Mutex<Option<usize>>,
     /// Runs before each elementary act, each write to the store and each search of a pool, as a rule to check what must hold.
     pub(crate) check: Mutex<Option<Box<dyn Fn() + Send>>>,
+    /// Unlike `check`, this may block without holding up other reconciles.
+    pub(crate) before_observing_a_subsystem: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// The elementary acts that were carried out.
     pub(crate) done: Mutex<Vec<String>>,
     /// How often the host was rebooted.
