@@ -133,6 +133,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             cause(volume)
         );
         let mut warned = volume.clone();
+        // This copy can be from before its first reconcile, and the claim gets no Events of a volume that was never Ready.
+        warned.status.was_ready = true;
         warned
             .status
             .set_writes_lost(&message, volume.metadata.generation, &time::now());

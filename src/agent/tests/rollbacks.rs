@@ -14,7 +14,7 @@ use super::write_caches::{
 use super::*;
 use crate::agent::host::properties::{ENDED, property_name};
 use crate::agent::reconcile::progress::JUMP;
-use crate::model::volume::AttachMode;
+use crate::model::volume::{AttachMode, Claim};
 use crate::model::write_cache::{LOST_CONDITION, STALE_CONDITION};
 
 #[test]
@@ -105,13 +105,25 @@ fn a_rollback_during_an_admission_costs_no_mount_if_that_is_not_stored_yet() {
 
 #[test]
 fn a_rollback_warns_a_pod_on_the_storage_host_whose_admission_was_not_confirmed_to_the_agent() {
-    let agent = published("", AttachMode::Pooled);
-    give_to(&agent, &[]);
-    let last_read = current(&agent);
-    give_to(&agent, &["storage0"]);
-    agent.reconciler.note_rolled_back(&last_read);
-    let events = agent.store.events.lock().unwrap();
-    assert!(events.iter().any(|event| event.reason == "WriteCacheLost"));
+    for is_last_read_new in [false, true] {
+        let agent = SimAgent::on(SimHost::with_pool());
+        let mut claimed = volume("v");
+        claimed.spec.claim = Some(Claim {
+            namespace: "shop".into(),
+            name: "db".into(),
+        });
+        agent.store.volumes.put(claimed);
+        if !is_last_read_new {
+            agent.reconcile::<Volume>("v");
+        }
+        let last_read = current(&agent);
+        give_to(&agent, &["storage0"]);
+        agent.reconciler.note_rolled_back(&last_read);
+        let events = agent.store.events.lock().unwrap();
+        let warnings = events.iter().filter(|e| e.reason == "WriteCacheLost");
+        let subjects: Vec<_> = warnings.map(|event| &event.subject.name).collect();
+        assert_eq!(subjects, ["db", "v"], "{is_last_read_new}");
+    }
 }
 
 #[test]
