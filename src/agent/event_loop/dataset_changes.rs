@@ -6,6 +6,7 @@ use super::{AgentLoop, report_schedule};
 use crate::agent::host::Host;
 use crate::agent::host::dataset::pool_of;
 use crate::agent::reconcile::Reconciler;
+use crate::agent::volumes::plan::changes::wants_write_through;
 use crate::model::names;
 use crate::model::volume::Volume;
 use crate::store::Store;
@@ -15,7 +16,11 @@ pub(super) type UnreadVolumes = HashMap<String, BTreeSet<String>>;
 
 impl<S: Store, H: Host> AgentLoop<S, H> {
     pub(super) fn handle_sync_relaxed(&mut self, dataset: &str) {
-        self.recheck(dataset, Reconciler::note_sync_relaxed);
+        // The `sync` of a write-through zvol matters from its creation on. A new write-back zvol causes this event by itself.
+        let matters = |agent: &Self, volume: &Volume| {
+            wants_write_through(volume) || agent.may_be_in_use(volume)
+        };
+        self.recheck(dataset, matters, Reconciler::note_sync_relaxed);
     }
 
     pub(super) fn handle_rollback(&mut self, dataset: &str) {
@@ -24,7 +29,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             .progress
             .request_rise(Some(pool_of(dataset)));
         let name = names::handle_of_any_dataset(dataset);
-        if self.recheck(dataset, Reconciler::note_rolled_back) {
+        if self.recheck(dataset, Self::may_be_in_use, Reconciler::note_rolled_back) {
             self.report_within(report_schedule::SOON);
         } else if let Some(rolled_back) = self.unread_volumes.get_mut(&name) {
             rolled_back.insert(dataset.to_owned());
@@ -36,7 +41,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         let Some(rolled_back) = self.unread_volumes.remove(&volume.metadata.name) else {
             return;
         };
-        if self.serves(volume) {
+        if self.owns(volume) && self.may_be_in_use(volume) {
             self.reconciler.note_sync_relaxed(volume);
             if rolled_back.contains(&volume.dataset()) {
                 self.reconciler.note_rolled_back(volume);
@@ -46,12 +51,18 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         self.report_within(report_schedule::SOON);
     }
 
-    /// Notes a change of a dataset, and reconciles its volume. Returns whether it has one.
-    fn recheck(&mut self, dataset: &str, note: fn(&Reconciler<S, H>, &Volume)) -> bool {
+    /// Notes a change of a dataset, and reconciles its volume. Returns whether it has one for which the change `matters`.
+    fn recheck(
+        &mut self,
+        dataset: &str,
+        matters: fn(&Self, &Volume) -> bool,
+        note: fn(&Reconciler<S, H>, &Volume),
+    ) -> bool {
         self.report_within(report_schedule::PERIOD);
         let name = names::handle_of_any_dataset(dataset);
         if let Some(volume) = self.volumes.last_read(&name)
-            && self.serves(volume)
+            && self.owns(volume)
+            && matters(self, volume)
             && volume.dataset() == dataset
         {
             note(&self.reconciler, volume);
@@ -61,10 +72,13 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         false
     }
 
-    /// A volume that was last read as new can be in use already, because the reconcile that creates it can go on to admit a node.
-    fn serves(&self, volume: &Volume) -> bool {
-        let sent = &self.reconciler.sent_admissions;
+    fn owns(&self, volume: &Volume) -> bool {
         volume.spec.owner_node == self.reconciler.site.node
-            && (volume.status.was_ready || sent.admits_anybody(&volume.metadata.name))
+    }
+
+    /// A volume that was last read as new can be in use already, because the reconcile that creates it can go on to admit a node.
+    fn may_be_in_use(&self, volume: &Volume) -> bool {
+        let sent = &self.reconciler.sent_admissions;
+        volume.status.was_ready || sent.admits_anybody(&volume.metadata.name)
     }
 }

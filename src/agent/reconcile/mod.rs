@@ -18,6 +18,7 @@ mod snapshot_moves;
 mod stale_mounts;
 pub(crate) mod steps;
 pub(crate) mod trash;
+mod unchecked;
 pub(crate) mod withheld;
 
 use std::collections::{HashMap, HashSet};
@@ -42,6 +43,7 @@ use self::snapshot_moves::SnapshotMoves;
 use self::stale_mounts::StaleMounts;
 use self::steps::VolumeAct;
 use self::trash::Trash;
+use self::unchecked::UncheckedVolumes;
 use self::withheld::Withheld;
 use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::access::Access;
@@ -141,9 +143,7 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) snapshot_moves: SnapshotMoves,
     pub(crate) trash: Arc<Trash>,
     pub(crate) namespaces: Namespaces,
-    /// The names of the volumes whose write-cache record may predate the agent's start or their pool's arrival. These records are updated
-    /// right away, so that no publish has to wait for that write (rule 14).
-    pub(crate) unchecked_records: Mutex<HashSet<String>>,
+    pub(crate) unchecked: UncheckedVolumes,
     /// The StorageNode as this agent last wrote it, so that it need not be read for each report. When somebody else has written it
     /// since, the next write ends with a conflict.
     pub(crate) last_report: Mutex<Option<StorageNode>>,
@@ -188,7 +188,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             snapshot_moves: SnapshotMoves::default(),
             trash: Arc::default(),
             namespaces,
-            unchecked_records: Mutex::default(),
+            unchecked: UncheckedVolumes::default(),
             last_report: Mutex::default(),
             full_collection_requested: AtomicBool::new(false),
         }

@@ -11,6 +11,7 @@ mod moves;
 mod pooled;
 mod ports;
 mod readiness;
+mod relaxed_sync;
 mod rewinds;
 mod rig;
 mod rollbacks;

@@ -162,6 +162,14 @@ impl Rig {
         receiver.as_ref().unwrap().send(event).unwrap();
     }
 
+    /// Waits until the event loop has taken all events of the host. It sends one more, about the Ready volume `marker`.
+    pub(super) async fn wait_for_host_events(&self, marker: &str) {
+        let zvol = self.get(marker).await.dataset();
+        self.host.relax_sync(&zvol);
+        self.send_event(HostEvent::SyncRelaxed(zvol.clone()));
+        eventually(|| self.host.is_write_through(&zvol)).await;
+    }
+
     /// Simulates `zpool export tank`, and returns the pool's GUID and health. The agent gets no event.
     pub(super) fn export_pool(&self) -> (u64, String) {
         let mut world = self.host.world.lock().unwrap();

@@ -62,6 +62,7 @@ fn rule_14_a_rollback_ends_a_mount_whose_admission_was_not_confirmed_to_the_agen
 #[tokio::test(flavor = "multi_thread")]
 async fn rule_14_a_rollback_ends_a_mount_while_the_reconcile_that_created_its_volume_runs() {
     let mut rig = Rig::new().await;
+    rig.create_ready(volume("marker")).await;
     let (first_act, last_look) = (Arc::new(Mutex::new(())), Arc::new(Mutex::new(())));
     let until_mapped = first_act.clone().lock_owned().await;
     let until_rolled_back = last_look.clone().lock_owned().await;
@@ -81,8 +82,7 @@ async fn rule_14_a_rollback_ends_a_mount_while_the_reconcile_that_created_its_vo
     drop(until_mapped);
     let old = rig.wait_until_published("v", &["node0"]).await.admissions();
     rig.send_event(HostEvent::RolledBack("tank/csi/block/v".into()));
-    // By then, the event loop has handled the rollback.
-    rig.create_ready(volume("later")).await;
+    rig.wait_for_host_events("marker").await;
     drop(until_rolled_back);
     let is_renewed = |v: &Volume| !v.admissions().is_empty() && v.admissions() != old;
     rig.wait_until("v", |v| v.is_some_and(is_renewed)).await;

@@ -8,7 +8,7 @@ use crate::agent::host::properties::{WRITE_CACHE, property_name};
 use crate::model::volume::{AttachMode, NamespaceAdmission};
 use crate::model::write_cache::{CONDITION, LOST_CONDITION};
 
-const ZVOL: &str = "tank/csi/block/v";
+pub(super) const ZVOL: &str = "tank/csi/block/v";
 
 /// An agent with one volume that is published to node0.
 pub(super) fn published(sync: &str, attach: AttachMode) -> SimAgent {
@@ -32,7 +32,7 @@ pub(super) fn admission(agent: &SimAgent) -> NamespaceAdmission {
     current(agent).namespaces().remove(0)
 }
 
-fn property(agent: &SimAgent, name: &str) -> Option<String> {
+pub(super) fn property(agent: &SimAgent, name: &str) -> Option<String> {
     let world = agent.host.world.lock().unwrap();
     world.zvols[ZVOL].properties.get(name).cloned()
 }
@@ -319,30 +319,4 @@ fn a_publish_after_a_boot_does_not_wait_for_the_record() {
         property(&agent, &property_name(WRITE_CACHE)).as_deref(),
         Some("boot-1")
     );
-}
-
-#[test]
-fn rule_14_a_sync_that_was_changed_by_hand_is_set_back() {
-    let mut agent = published("", AttachMode::Pooled);
-    let old = admission(&agent);
-    let mut world = agent.host.world.lock().unwrap();
-    world.zvols.get_mut(ZVOL).unwrap().properties.remove("sync");
-    drop(world);
-    agent.host.reboot();
-    start_again(&mut agent);
-    assert_ne!(admission(&agent).nsid, old.nsid);
-    assert_eq!(property(&agent, "sync").as_deref(), Some("always"));
-    assert_eq!(property(&agent, &property_name(WRITE_CACHE)), None);
-}
-
-#[test]
-fn rule_14_sync_is_set_back_if_it_was_changed_before_the_exports_are_built() {
-    let mut agent = published("", AttachMode::Pooled);
-    agent.host.reboot();
-    let mut world = agent.host.world.lock().unwrap();
-    let properties = &mut world.zvols.get_mut(ZVOL).unwrap().properties;
-    properties.insert("sync".into(), "standard".into());
-    drop(world);
-    start_again(&mut agent);
-    assert_eq!(property(&agent, "sync").as_deref(), Some("always"));
 }

@@ -12,16 +12,13 @@ use crate::agent::reconcile::steps::VolumeStep;
 use crate::agent::reconcile::{Reconciler, operation};
 use crate::model::volume::{Volume, VolumeMode};
 use crate::model::write_cache::CacheMode;
-use crate::ops::Locked as _;
 use crate::store::Store;
 
 impl<S: Store, H: Host> Reconciler<S, H> {
     /// Makes the next reconcile compare the zvol's `sync` with the spec.
     pub(crate) fn note_sync_relaxed(&self, volume: &Volume) {
         if wants_write_through(volume) {
-            self.unchecked_records
-                .locked()
-                .insert(volume.metadata.name.clone());
+            self.unchecked.request_check(&volume.metadata.name);
         }
     }
 

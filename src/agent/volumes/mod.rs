@@ -29,7 +29,6 @@ use crate::agent::reconcile::{Reconciler, operation};
 use crate::model::event::{self, Event};
 use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::{FINALIZER, Volume, VolumeMode, VolumeStatus};
-use crate::ops::Locked as _;
 use crate::store::{Objects, Store};
 
 /// The limit on planning rounds. Up to three rounds ask for another observation, the fourth returns the steps, and one is spare.
@@ -148,6 +147,7 @@ impl Reconciled for Volume {
         }
         reconciler.record_unheard_fences(self);
         reconciler.drop_spoiled_admissions(self);
+        let check_requests = reconciler.unchecked.requests(&self.metadata.name);
         let mut seen = reconciler.observe_export(self, &mut pass.operation.timeline)?;
         for round in 0..MAX_OBSERVATIONS {
             let next = plan::plan(self, &seen, &reconciler.site)?;
@@ -170,11 +170,9 @@ impl Reconciled for Volume {
             }
             match next {
                 Plan::Nothing => {
-                    if seen.must_check_write_cache {
-                        reconciler
-                            .unchecked_records
-                            .locked()
-                            .remove(&self.metadata.name);
+                    if let Some(requests) = check_requests {
+                        let name = &self.metadata.name;
+                        reconciler.unchecked.note_checked(name, requests);
                     }
                     return Ok(pass.answer_probe(self)?);
                 }

@@ -19,7 +19,6 @@ use crate::agent::reconcile::withheld::not_served;
 use crate::model::snapshot::{self, Snapshot};
 use crate::model::volume::{Volume, VolumeType};
 use crate::model::{names, write_cache};
-use crate::ops::Locked as _;
 use crate::ops::Timeline;
 use crate::store::{Objects, Store, time};
 
@@ -45,10 +44,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 seen.export = timeline.step("nvmet.observe", read_state)?;
             }
         }
-        let is_unchecked = self
-            .unchecked_records
-            .locked()
-            .contains(&volume.metadata.name);
+        let is_unchecked = self.unchecked.requests(&volume.metadata.name).is_some();
         // A volume without the `Durable` condition comes from an older release, in which `sync` was inherited from the pool.
         seen.must_check_write_cache =
             is_unchecked || volume.condition(write_cache::CONDITION).is_none();

@@ -20,7 +20,6 @@ use crate::agent::reconcile::{DEADLINE, Reconciler, operation};
 use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::{Volume, reason};
 use crate::model::write_cache::CacheMode;
-use crate::ops::Locked as _;
 use crate::ops::clock;
 use crate::ops::{self, Step as _};
 use crate::store::Store;
@@ -249,8 +248,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let mut pass = Pass::start(self, &volume.metadata.name);
         pass.versions.push(volume.metadata.resource_version.clone());
         if kind::of(&volume).may_have_cache_record() {
-            let name = volume.metadata.name.clone();
-            self.unchecked_records.locked().insert(name);
+            self.unchecked.request_check(&volume.metadata.name);
         }
         let links = pass.build_export(&volume, pools);
         let is_temporary =

@@ -424,7 +424,7 @@ impl Datasets for SimHost {
             return Ok(Storage::default());
         };
         let found = world.zvols.get(dataset);
-        Ok(Storage {
+        let storage = Storage {
             pool: Some(PoolState {
                 name: pool.into(),
                 guid: *guid,
@@ -433,7 +433,12 @@ impl Datasets for SimHost {
             dataset: found
                 .map(|z| world.describe_dataset(dataset, z))
                 .transpose()?,
-        })
+        };
+        drop(world);
+        if let Some(hook) = self.after_observing_storage.get() {
+            hook();
+        }
+        Ok(storage)
     }
 
     fn record_ended(&self, dataset: &str, entry: String) {

@@ -149,6 +149,8 @@ pub(crate) struct HostState {
     pub(crate) check: Mutex<Option<Box<dyn Fn() + Send>>>,
     /// Unlike `check`, this may block without holding up other reconciles.
     pub(crate) before_observing_a_subsystem: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Runs when a dataset has been read, before the reconcile goes on with what it saw. It may block too.
+    pub(crate) after_observing_storage: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// The elementary acts that were carried out.
     pub(crate) done: Mutex<Vec<String>>,
     /// How often the host was rebooted.
@@ -224,6 +226,19 @@ pub(crate) fn site() -> Site {
 }
 
 impl SimHost {
+    /// Simulates `zfs set sync=standard`. The agent gets no event.
+    pub(crate) fn relax_sync(&self, zvol: &str) {
+        let mut world = self.world.lock().unwrap();
+        let properties = &mut world.zvols.get_mut(zvol).unwrap().properties;
+        properties.insert("sync".into(), "standard".into());
+    }
+
+    pub(crate) fn is_write_through(&self, zvol: &str) -> bool {
+        let world = self.world.lock().unwrap();
+        let sync = world.zvols[zvol].properties.get("sync");
+        sync.is_some_and(|sync| sync == "always")
+    }
+
     pub(crate) fn with_pool() -> Self {
         let host = Self::default();
         host.world
