@@ -20,7 +20,10 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         let matters = |agent: &Self, volume: &Volume| {
             wants_write_through(volume) || agent.may_be_in_use(volume)
         };
-        self.recheck(dataset, matters, Reconciler::note_sync_relaxed);
+        // Even if the volume looks write-back: a running reconcile may have applied a newer spec.
+        self.recheck(dataset, matters, |reconciler, volume| {
+            reconciler.unchecked.request_check(&volume.metadata.name);
+        });
     }
 
     pub(super) fn handle_rollback(&mut self, dataset: &str) {

@@ -208,6 +208,11 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         self.trackers.values().filter_map(Tracker::latest)
     }
 
+    /// Like [`Self::all`], but also while the store does not answer.
+    pub(crate) fn all_last_read(&self) -> impl Iterator<Item = &T> {
+        self.trackers.values().filter_map(Tracker::last_read)
+    }
+
     /// Whether the object may match. If its state could not be read, we assume that it does.
     pub(crate) fn may_match(&self, name: &str, matches: impl Fn(&T) -> bool) -> bool {
         let tracker = self.trackers.get(name).filter(|tracker| !tracker.is_gone());

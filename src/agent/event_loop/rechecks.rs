@@ -1,6 +1,7 @@
 //! Reads the zvols in use once after the agent's start, and after each gap in ZFS' events, because their `sync` may have changed.
 //!
-//! That is done while there is no other work, so that no fence, admission or held port waits behind it.
+//! That is done while there is no other work, so that no fence, admission or held port waits behind it. The other zvols are read at
+//! their next reconcile.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -37,20 +38,22 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             if !self.rechecks.begun.insert(pool.clone()) {
                 continue;
             }
-            let is_in_use = |volume: &&Volume| {
+            let may_have_changed = |volume: &&Volume| {
                 volume.spec.owner_node == self.reconciler.site.node
                     && volume.spec.pool == *pool
                     && volume.is_zvol()
-                    && !volume.status.published_initiators.is_empty()
                     && !self.rechecks.left_out.contains(&volume.metadata.name)
             };
             // Those that still wait keep their place. Otherwise frequent gaps would never let the last ones have their turn.
             let waiting = self.rechecks.waiting.entry(pool.clone()).or_default();
             let queued: HashSet<String> = waiting.iter().cloned().collect();
-            for volume in self.volumes.all().filter(is_in_use) {
+            for volume in self.volumes.all_last_read().filter(may_have_changed) {
                 self.reconciler.note_sync_relaxed(volume);
-                if !queued.contains(&volume.metadata.name) {
-                    waiting.push_back(volume.metadata.name.clone());
+                let name = &volume.metadata.name;
+                let is_in_use = !volume.status.published_initiators.is_empty()
+                    || self.reconciler.sent_admissions.admits_anybody(name);
+                if is_in_use && !queued.contains(name) {
+                    waiting.push_back(name.clone());
                 }
             }
         }

@@ -28,16 +28,26 @@ fn rule_14_a_sync_that_was_changed_by_hand_is_set_back() {
 fn rule_14_sync_is_set_back_if_it_was_changed_before_the_exports_are_built() {
     let mut agent = published("", AttachMode::Pooled);
     agent.host.reboot();
-    agent.host.relax_sync(ZVOL);
+    agent.host.set_sync(ZVOL, "standard");
     start_again(&mut agent);
     assert_eq!(property(&agent, "sync").as_deref(), Some("always"));
 }
 
-/// The reconcile that creates a volume can go on to admit a node. Until it ends, the event loop knows the volume only as new.
 #[tokio::test(flavor = "multi_thread")]
 async fn rule_14_sync_is_set_back_while_the_reconcile_that_created_its_volume_runs() {
+    relax_during_the_first_admission(HostEvent::SyncRelaxed(ZVOL.into())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_14_sync_is_set_back_if_its_event_is_lost_during_an_admission() {
+    relax_during_the_first_admission(HostEvent::Missed).await;
+}
+
+/// The reconcile that creates a volume can go on to admit a node. Until it ends, the event loop knows the volume only as new.
+async fn relax_during_the_first_admission(event: HostEvent) {
     let mut rig = Rig::new().await;
     rig.create_ready(volume("marker")).await;
+    rig.publish("marker", &["node0"]).await;
     let (first_act, admission) = (Arc::new(Mutex::new(())), Arc::new(Mutex::new(())));
     let until_mapped = first_act.clone().lock_owned().await;
     let until_relaxed = admission.clone().lock_owned().await;
@@ -59,12 +69,16 @@ async fn rule_14_sync_is_set_back_while_the_reconcile_that_created_its_volume_ru
     rig.map("v", &["node0"]).await;
     drop(until_mapped);
     soon(stalled.notified()).await;
-    rig.host.relax_sync(ZVOL);
-    rig.send_event(HostEvent::SyncRelaxed(ZVOL.into()));
-    rig.wait_for_host_events("marker").await;
+    rig.host.set_sync(ZVOL, "standard");
+    let is_lost = matches!(event, HostEvent::Missed);
+    rig.send_event(event);
+    match is_lost {
+        true => wait_for_rechecks(&rig).await,
+        false => rig.wait_for_host_events("marker").await,
+    }
     drop(until_relaxed);
     rig.wait_until_published("v", &["node0"]).await;
-    eventually(|| rig.host.is_write_through(ZVOL)).await;
+    eventually(|| rig.host.has_sync(ZVOL, "always")).await;
     rig.stop().await;
 }
 
@@ -76,7 +90,7 @@ fn rule_14_sync_is_set_back_if_it_is_changed_right_after_a_check() {
     let (host, first_look) = (agent.host.clone(), Once::new());
     let relax = move || {
         first_look.call_once(|| {
-            host.relax_sync(ZVOL);
+            host.set_sync(ZVOL, "standard");
             reconciler.note_sync_relaxed(&volume);
         });
     };
@@ -85,5 +99,45 @@ fn rule_14_sync_is_set_back_if_it_is_changed_right_after_a_check() {
     agent.reconcile::<Volume>("v");
     // The event has asked for this one.
     agent.reconcile::<Volume>("v");
-    assert!(agent.host.is_write_through(ZVOL));
+    assert!(agent.host.has_sync(ZVOL, "always"));
+}
+
+/// Waits until the agent has noted which volumes it must read again. Then the next reconcile of the published `marker` reads its zvol.
+async fn wait_for_rechecks(rig: &Rig) {
+    let marker = rig.get("marker").await.dataset();
+    rig.host.set_sync(&marker, "standard");
+    soon(async {
+        while !rig.host.has_sync(&marker, "always") {
+            rig.send_event(HostEvent::ZvolAppeared(marker.clone()));
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+}
+
+/// The admission of a pod on the storage host needs no export, and so no other look at the zvol.
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_14_sync_is_set_back_for_a_local_pod_if_it_was_changed_while_no_agent_ran() {
+    let mut rig = Rig::new().await;
+    rig.create_ready(volume("v")).await;
+    rig.stop().await;
+    rig.host.set_sync(ZVOL, "standard");
+    rig.start().await;
+    rig.publish("v", &["storage0"]).await;
+    eventually(|| rig.host.has_sync(ZVOL, "always")).await;
+    rig.stop().await;
+}
+
+/// The event loop may know an outdated spec, so it must not leave out a volume that looks write-back.
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_14_a_write_back_volume_gets_its_sync_back_too() {
+    let mut rig = Rig::new().await;
+    let mut write_back = volume("v");
+    write_back.spec.tuning.sync = "standard".into();
+    rig.create_ready(write_back).await;
+    rig.settled().await;
+    rig.host.set_sync(ZVOL, "disabled");
+    rig.send_event(HostEvent::SyncRelaxed(ZVOL.into()));
+    eventually(|| rig.host.has_sync(ZVOL, "standard")).await;
+    rig.stop().await;
 }

@@ -165,9 +165,9 @@ impl Rig {
     /// Waits until the event loop has taken all events of the host. It sends one more, about the Ready volume `marker`.
     pub(super) async fn wait_for_host_events(&self, marker: &str) {
         let zvol = self.get(marker).await.dataset();
-        self.host.relax_sync(&zvol);
+        self.host.set_sync(&zvol, "standard");
         self.send_event(HostEvent::SyncRelaxed(zvol.clone()));
-        eventually(|| self.host.is_write_through(&zvol)).await;
+        eventually(|| self.host.has_sync(&zvol, "always")).await;
     }
 
     /// Simulates `zpool export tank`, and returns the pool's GUID and health. The agent gets no event.

@@ -226,17 +226,17 @@ pub(crate) fn site() -> Site {
 }
 
 impl SimHost {
-    /// Simulates `zfs set sync=standard`. The agent gets no event.
-    pub(crate) fn relax_sync(&self, zvol: &str) {
+    /// Simulates `zfs set sync=...`. The agent gets no event.
+    pub(crate) fn set_sync(&self, zvol: &str, value: &str) {
         let mut world = self.world.lock().unwrap();
         let properties = &mut world.zvols.get_mut(zvol).unwrap().properties;
-        properties.insert("sync".into(), "standard".into());
+        properties.insert("sync".into(), value.into());
     }
 
-    pub(crate) fn is_write_through(&self, zvol: &str) -> bool {
+    pub(crate) fn has_sync(&self, zvol: &str, value: &str) -> bool {
         let world = self.world.lock().unwrap();
         let sync = world.zvols[zvol].properties.get("sync");
-        sync.is_some_and(|sync| sync == "always")
+        sync.is_some_and(|sync| sync == value)
     }
 
     pub(crate) fn with_pool() -> Self {
