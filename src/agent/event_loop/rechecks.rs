@@ -1,7 +1,7 @@
 //! Reads the zvols in use once after the agent's start, and after each gap in ZFS' events, because their `sync` may have changed.
 //!
-//! That is done while there is no other work, so that no fence, admission or held port waits behind it. The other zvols are read at
-//! their next reconcile.
+//! That is done while there is no other work, so that no fence, admission or held port waits behind it. The other zvols are read when
+//! a node asks for them.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -48,12 +48,16 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             let waiting = self.rechecks.waiting.entry(pool.clone()).or_default();
             let queued: HashSet<String> = waiting.iter().cloned().collect();
             for volume in self.volumes.all_last_read().filter(may_have_changed) {
-                self.reconciler.note_sync_relaxed(volume);
                 let name = &volume.metadata.name;
                 let is_in_use = !volume.status.published_initiators.is_empty()
                     || self.reconciler.sent_admissions.admits_anybody(name);
-                if is_in_use && !queued.contains(name) {
-                    waiting.push_back(name.clone());
+                if is_in_use {
+                    self.reconciler.note_sync_relaxed(volume);
+                    if !queued.contains(name) {
+                        waiting.push_back(name.clone());
+                    }
+                } else {
+                    self.reconciler.unchecked.request_check_at_next_use(name);
                 }
             }
         }

@@ -31,6 +31,30 @@ async fn a_missing_portal_address_delays_nothing_and_is_linked_when_it_appears()
     );
 }
 
+/// The port opens at a deadline, even if a volume in use is still waiting for its turn.
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_17_a_late_address_waits_for_no_read_of_an_unused_zvol() {
+    const UNUSED: usize = 20;
+    let mut rig = Rig::idle();
+    rig.host.missing_addresses.lock().unwrap().insert(1);
+    rig.start().await;
+    for number in 0..UNUSED {
+        rig.create_ready(volume(&format!("unused-{number}"))).await;
+    }
+    rig.create_ready(volume("v")).await;
+    rig.publish("v", &["node0"]).await;
+    rig.stop().await;
+    rig.host.reboot();
+    rig.start().await;
+    let looks = rig.looks();
+    rig.host.done.lock().unwrap().clear();
+    rig.host.add_missing_addresses();
+    let has_opened = |done: &[String]| done.iter().any(|act| act == "ports.open");
+    eventually(|| has_opened(&rig.host.done.lock().unwrap())).await;
+    assert!(rig.looks() - looks < UNUSED);
+    rig.stop().await;
+}
+
 /// If the port answered too early, the target would reject the node, and the node would stop reconnecting.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_port_answers_before_the_pool_of_an_attached_volume_is_imported() {

@@ -147,7 +147,7 @@ impl Reconciled for Volume {
         }
         reconciler.record_unheard_fences(self);
         reconciler.drop_spoiled_admissions(self);
-        let check_requests = reconciler.unchecked.requests(&self.metadata.name);
+        let check_requests = reconciler.unchecked.requests(self);
         let mut seen = reconciler.observe_export(self, &mut pass.operation.timeline)?;
         for round in 0..MAX_OBSERVATIONS {
             let next = plan::plan(self, &seen, &reconciler.site)?;

@@ -44,7 +44,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 seen.export = timeline.step("nvmet.observe", read_state)?;
             }
         }
-        let is_unchecked = self.unchecked.requests(&volume.metadata.name).is_some();
+        let is_unchecked = self.unchecked.requests(volume).is_some();
         // A volume without the `Durable` condition comes from an older release, in which `sync` was inherited from the pool.
         seen.must_check_write_cache =
             is_unchecked || volume.condition(write_cache::CONDITION).is_none();
