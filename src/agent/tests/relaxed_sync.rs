@@ -109,7 +109,7 @@ async fn wait_for_rechecks(rig: &Rig) {
     soon(async {
         while !rig.host.has_sync(&marker, "always") {
             rig.send_event(HostEvent::ZvolAppeared(marker.clone()));
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            rig.settled().await;
         }
     })
     .await;
