@@ -300,9 +300,9 @@ impl<'a> Member<'a> {
     /// The same with variables in its environment.
     pub fn start_with(&self, environment: &[(&str, &str)]) -> Result<()> {
         let command = format!(
-            "mkdir -p {KUBELET}/plugins {KUBELET}/pods {TICKETS}; systemctl reset-failed {} 2>/dev/null; {} && \
+            "mkdir -p {KUBELET}/plugins {KUBELET}/pods {TICKETS}; {}; {} && \
              {{ [ ! -e {STORE}/access/key ] || [ -e {STORE}/access/node0.member ] || echo no members; }}",
-            self.unit,
+            self.free_unit_name(),
             self.launch(environment)
         );
         let said = self.vm.ok(&command).with_context(|| {
@@ -320,6 +320,21 @@ impl<'a> Member<'a> {
             in_parallel(&others.collect::<Vec<_>>(), |node| self.grant(node))?;
         }
         Ok(())
+    }
+
+    /// The shell command that makes systemd forget the last driver's unit.
+    ///
+    /// A helper that waits for a hung pool outlives its driver. An installed unit starts all the same, but systemd keeps the name of a
+    /// transient one until its cgroup is empty.
+    fn free_unit_name(&self) -> String {
+        let unit = &self.unit;
+        format!(
+            "systemctl reset-failed {unit} 2>/dev/null; left=$(cat /sys/fs/cgroup/system.slice/{unit}.service/cgroup.procs 2>/dev/null); \
+             if [ -n \"$left\" ] && ! systemctl is-active --quiet {unit}; then \
+               for pid in $left; do echo $pid > /sys/fs/cgroup/cgroup.procs; done; \
+               timeout 20 sh -c 'while [ -e /run/systemd/transient/{unit}.service ]; do sleep 0.1; done'; \
+             fi"
+        )
     }
 
     /// Gives a node a ticket for this standalone host.
