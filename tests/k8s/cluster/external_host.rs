@@ -46,6 +46,16 @@ impl Service {
         service
     }
 
+    /// Restarts the service while it has a process that no signal ends, like a helper that flushes a zvol of a hung pool.
+    fn restart_beside_a_hung_child(&self) {
+        let script = "set -e; cd $(mktemp -d); truncate -s 16M image; mkfs.ext4 -q image; mkdir frozen; mount -o loop image frozen; \
+             fsfreeze --freeze frozen; trap 'fsfreeze --unfreeze frozen; wait; umount frozen; rm -r $PWD' EXIT; \
+             touch frozen/file & echo $! > /sys/fs/cgroup/system.slice/zvolt-agent.service/cgroup.procs; \
+             timeout 20 sh -c 'until pgrep --exact --runstates D touch; do sleep 0.1; done'; \
+             timeout 80 systemctl restart zvolt-agent";
+        self.0.ok(script).unwrap();
+    }
+
     /// The findings of `zvolt doctor` about the API server.
     fn api_findings(&self) -> Vec<String> {
         let output = self.0.run(&format!("{DRIVER} doctor --role agent -o json"));
@@ -98,6 +108,8 @@ fn the_packaged_agent_serves_volumes_with_the_account_of_an_external_host() {
     assert_eq!(volume.read("node1"), sum);
     volume.unmount_and_detach("node1");
     volume.delete();
+
+    service.restart_beside_a_hung_child();
 
     let shared = small("pvc-beside-shared")
         .fs(SHARED)

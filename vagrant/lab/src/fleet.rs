@@ -324,7 +324,7 @@ impl<'a> Member<'a> {
 
     /// The shell command that makes systemd forget the last driver's unit.
     ///
-    /// A helper that waits for a hung pool outlives its driver. An installed unit starts all the same, but systemd keeps the name of a
+    /// A helper that waits for a hung pool outlives its driver. The package's units start all the same, but systemd keeps the name of a
     /// transient one until its cgroup is empty.
     fn free_unit_name(&self) -> String {
         let unit = &self.unit;
