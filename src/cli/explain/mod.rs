@@ -255,7 +255,7 @@ fn check_volume(
             "kubectl delete pod -n zvolt-system -l app.kubernetes.io/component=agent --field-selector spec.nodeName={}",
             host_name()
         ),
-        false => "systemctl restart zvolt".to_owned(),
+        false => "systemctl restart zvolt-standalone".to_owned(),
     };
     let mut links = Vec::new();
     if let Some(export) = volume.export {

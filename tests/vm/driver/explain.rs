@@ -116,7 +116,10 @@ const OF_EXPORTS: [Fault; 5] = [
         undo: "echo 1 > {subsystem}/namespaces/*/enable",
         at: STORAGE,
         ask: "explain {id}",
-        words: &["NamespaceDisabled", "next: systemctl restart zvolt"],
+        words: &[
+            "NamespaceDisabled",
+            "next: systemctl restart zvolt-standalone",
+        ],
     },
     Fault {
         on: STORAGE,
