@@ -57,5 +57,5 @@ body:
     attributes:
       label: Bundle
       description: >-
-        In a cluster, `kubectl zvolt bundle` collects objects, Events and logs in one archive, without secrets (docs/kubectl.md). It has
-        the names and addresses of your machines and claims. Look through it, and drop it here.
+        In a cluster, `kubectl zvolt bundle` collects objects, Events and logs in one archive, without secrets
+        (docs/troubleshooting.md). It has the names and addresses of your machines and claims. Look through it, and drop it here.

@@ -230,7 +230,7 @@ fn refusal(finished: &Finished) -> Failure {
     Failure::Refused(match message.as_str() {
         "" => format!("kubectl has failed with status {}", finished.status),
         _ if message.contains("(Forbidden)") => {
-            format!("a right is missing (docs/kubectl.md lists them): {message}")
+            format!("a right is missing (docs/troubleshooting.md lists them): {message}")
         }
         _ => message.trim_start_matches("error: ").to_owned(),
     })

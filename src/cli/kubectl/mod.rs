@@ -57,8 +57,8 @@ const PROGRAM: &str = "kubectl-zvolt";
     max_term_width = 100,
     after_help = "\
 Without a command, it runs status. Only attach-mode, trim, trash restore and trash purge change
-anything. All commands need kubectl, and use its configuration and its login. docs/kubectl.md lists
-the rights that they need."
+anything. All commands need kubectl, and use its configuration and its login. The rights that they
+need are in docs/troubleshooting.md."
 )]
 struct Cli {
     #[command(subcommand)]
