@@ -4,6 +4,7 @@
 //! only use a device after asking the kernel for its dataset name (`BLKZNAME`).
 
 pub mod by_hand;
+pub mod exported;
 mod links;
 mod wait;
 

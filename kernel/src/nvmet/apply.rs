@@ -323,7 +323,8 @@ impl Target {
         Ok(self.subsystem_dir(nqn)?.join("allowed_hosts"))
     }
 
-    pub(super) fn namespace_dir(&self, nqn: &str, nsid: u32) -> Result<PathBuf, Error> {
+    /// The folder that a namespace has while it exists.
+    pub fn namespace_dir(&self, nqn: &str, nsid: u32) -> Result<PathBuf, Error> {
         let nsid = names::nsid(nsid)?.to_string();
         Ok(self.subsystem_dir(nqn)?.join("namespaces").join(nsid))
     }

@@ -21,6 +21,7 @@ mod tests;
 mod types;
 
 pub use apply::Target;
+pub use observe::nguid_if_enabled;
 pub use pause::can_pause;
 pub use types::{
     CONTROLLER_IDS, Error, NamespaceSpec, ObservedNamespace, ObservedSubsystem, Outcome, PortSpec,

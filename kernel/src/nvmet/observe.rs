@@ -149,10 +149,6 @@ pub(super) fn observe_namespace(dir: &Path, nsid: u32) -> Result<Option<Observed
     ) else {
         return Ok(None);
     };
-    // configfs shows an NGUID in the form of a UUID too.
-    let parse = |attribute: &str, text: &str| {
-        Uuid::try_parse(text).map_err(|_| attr::unexpected_value(&dir.join(attribute), text))
-    };
     Ok(Some(ObservedNamespace {
         nsid,
         // The device path of a new namespace is the text "(null)" (`nvmet_ns_device_path_show`).
@@ -160,12 +156,27 @@ pub(super) fn observe_namespace(dir: &Path, nsid: u32) -> Result<Option<Observed
             "(null)" => PathBuf::new(),
             path => path.into(),
         },
-        uuid: parse("device_uuid", &uuid)?,
-        nguid: parse("device_nguid", &nguid)?.into_bytes(),
+        uuid: parse_uuid(&dir.join("device_uuid"), &uuid)?,
+        nguid: parse_uuid(&dir.join("device_nguid"), &nguid)?.into_bytes(),
         enabled: enable == "1",
         is_inaccessible: ana_group == INACCESSIBLE_ANA_GROUP,
         is_paused: ana_group == PAUSED_ANA_GROUP,
     }))
+}
+
+/// The NGUID of the namespace that has this [folder](Target::namespace_dir), if it exists and is enabled.
+pub fn nguid_if_enabled(dir: &Path) -> Result<Option<[u8; 16]>, Error> {
+    if attr::read_if_present(&dir.join("enable"))?.is_none_or(|enable| enable != "1") {
+        return Ok(None);
+    }
+    let path = dir.join("device_nguid");
+    let nguid = attr::read_if_present(&path)?.map(|text| parse_uuid(&path, &text));
+    Ok(nguid.transpose()?.map(Uuid::into_bytes))
+}
+
+/// configfs shows an NGUID in the form of a UUID too.
+fn parse_uuid(attribute: &Path, text: &str) -> Result<Uuid, SysError> {
+    Uuid::try_parse(text).map_err(|_| attr::unexpected_value(attribute, text))
 }
 
 /// Whether a symbolic link is there.

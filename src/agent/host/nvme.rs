@@ -189,6 +189,8 @@ pub trait NvmeTarget {
     fn new_authentication(&self, method: Method) -> Result<Authentication, Failure>;
     /// The dataset of the zvol behind a namespace (`BLKZNAME`); `None` when its device does not exist.
     fn zvol_behind(&self, namespace: &ObservedNamespace) -> Result<Option<String>, Failure>;
+    /// Tells this host's node driver through which namespace (NQN and ID) another node has a volume for itself, if one has.
+    fn note_sole_user(&self, handle: &str, namespace: Option<(&str, u32)>) -> Result<(), Failure>;
     /// Carries out an act on the target. Every wait inside it ends by `deadline`.
     fn act_on_target(&self, act: &NvmeAct, deadline: Instant) -> Result<(), Failure>;
 }

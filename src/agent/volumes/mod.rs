@@ -11,6 +11,7 @@ mod promotion;
 mod replays;
 pub(crate) mod restore;
 mod room;
+mod sole_user;
 pub(crate) mod startup_pools;
 pub(crate) mod status;
 mod trash;
@@ -85,6 +86,7 @@ impl Reconciled for Volume {
 
     fn note_stored<S: Store, H: Host>(&self, before: &Self, reconciler: &Reconciler<S, H>) {
         reconciler.record_ended_by_status(before, self);
+        reconciler.note_sole_user(self);
     }
 
     fn before_act<S: Store, H: Host>(
@@ -145,6 +147,7 @@ impl Reconciled for Volume {
         if pass.volume_lock.is_none() {
             pass.volume_lock = Some(reconciler.lock_volume(&self.metadata.name, pass.deadline)?);
         }
+        reconciler.note_sole_user(self);
         reconciler.record_unheard_fences(self);
         reconciler.drop_spoiled_admissions(self);
         let check_requests = reconciler.unchecked.requests(self);

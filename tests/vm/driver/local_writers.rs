@@ -1,13 +1,14 @@
 //! The storage host writes to a zvol while the store says that a node has it. Both must never write at once.
 
+use tonic::Code;
 use zvolt_bench::job::RAW;
 use zvolt_lab::earlier::{EarlierDriver, runs_on};
-use zvolt_lab::fleet::STORE;
+use zvolt_lab::fleet::{Member, STORE};
 use zvolt_lab::install::DRIVER;
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::{BOOT, Vm, quote};
 
-use crate::fleet::{Fleet, SOON, TestVolume, lab, retry_while_busy};
+use crate::fleet::{Fleet, SOON, TestVolume, assert_refused, lab, retry_while_busy};
 
 const ID: &str = "pvc-two-writers";
 const IS_EXPORTED: &str = "grep -s 1 /sys/kernel/config/nvmet/subsystems/*/namespaces/*/enable";
@@ -223,5 +224,43 @@ fn rule_04_a_restored_store_gives_no_node_the_volume_of_a_pod_on_the_storage_hos
         volume.unmount_and_detach("node0");
         volume.delete();
         fleet.assert_clean();
+    }
+}
+
+#[test]
+fn rule_04_a_restored_store_gives_no_pod_on_the_storage_host_the_volume_of_a_node() {
+    for fs_type in ["ext4", RAW] {
+        let mut fleet = Fleet::fresh();
+        let storage = fleet.vm("storage0");
+        let volume = fleet.create(&Wanted::named(ID).fs(fs_type));
+        let context = volume.attach_and_mount("storage0");
+        let back_up = format!("cp -aT {STORE} /var/tmp/backup");
+        storage.ok(&back_up).unwrap();
+        volume.unmount_and_detach("storage0");
+        volume.attach_and_mount("node0");
+
+        fleet.storage.stop().unwrap();
+        let restore = format!("rm -r {STORE} && mv /var/tmp/backup {STORE}");
+        storage.ok(&restore).unwrap();
+        // In a cluster, the node's driver can hear of the restore before the agent does.
+        let driver = Member::node(lab(), "storage0").beside_agent();
+        driver.start().unwrap();
+        fleet.nodes.insert("storage0", driver.csi().unwrap());
+        let staged = volume_of(&fleet, fs_type).stage("storage0", &context);
+        assert_refused(staged, Code::FailedPrecondition, &["another node"]);
+        driver.stop().unwrap();
+
+        fleet.start_storage();
+        SOON.until_ok(storage, &format!("! {IS_EXPORTED}"));
+        let volume = volume_of(&fleet, fs_type);
+        volume.attach_and_mount("storage0");
+        volume.unpublish("node0").unwrap();
+        retry_while_busy(|| volume.unstage("node0"));
+        volume.unmount_and_detach("storage0");
+        volume.delete();
+        fleet.assert_clean();
+        storage
+            .ok("! ls /dev/zvolt-exported | grep two-writers")
+            .unwrap();
     }
 }

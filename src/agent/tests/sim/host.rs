@@ -113,6 +113,10 @@ impl NvmeTarget for SimHost {
         Ok(zvols.find(|name| device(name) == namespace.device).cloned())
     }
 
+    fn note_sole_user(&self, _: &str, _: Option<(&str, u32)>) -> Result<(), Failure> {
+        Ok(())
+    }
+
     fn act_on_target(&self, act: &NvmeAct, _deadline: Instant) -> Result<(), Failure> {
         let record = || self.record(act.name().into());
         match act {

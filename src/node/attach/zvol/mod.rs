@@ -2,6 +2,8 @@
 
 pub(crate) mod plan;
 
+use std::path::Path;
+
 use zvolt_kernel::block::{self, Access};
 
 use super::block::stage::{StagedDevice, observe};
@@ -12,7 +14,7 @@ use crate::model::publish::Target;
 use crate::node::observe::DeviceKind;
 use crate::node::{Error, StageRequest};
 use crate::ops::{self, Timeline};
-use crate::zvols::Opened;
+use crate::zvols::{Opened, exported};
 
 use plan::ZvolStep;
 
@@ -74,9 +76,20 @@ fn await_zvol(stage: &Stage<'_>) -> Result<Opened, Error> {
 /// Verifies the zvol. Drops this machine's cached pages first, because another node may have written to the zvol.
 fn verify(stage: &Stage<'_>, device: &mut StagedDevice<'_>) -> Result<(), Error> {
     let roots = &stage.node.config.roots;
+    check_not_exported(&roots.dev, &stage.request.volume)?;
     let zvol = block::node(&roots.sys, &roots.dev, device.found()?)?;
     block::flush(&zvol.open()?, &zvol.path)?;
     device.verify()
+}
+
+fn check_not_exported(dev: &Path, volume: &str) -> Result<(), Error> {
+    if !exported::is_served(dev, volume).map_err(|error| Error::internal(error.to_string()))? {
+        return Ok(());
+    }
+    Err(Error::failed_precondition(format!(
+        "volume {volume} is still exported to another node, as after a restore of the store: the agent on this host has to fence that \
+         node first; see zvolt explain {volume}"
+    )))
 }
 
 /// Sets or clears the kernel's read-only flag on the zvol. With local attach, nothing else makes the device refuse writes (rule 5).

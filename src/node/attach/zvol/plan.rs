@@ -16,7 +16,7 @@ pub(crate) enum ZvolStep {
     Disconnect(Vec<Controller>),
     /// Waits for the device of the zvol.
     AwaitZvol,
-    /// Checks that the device is the right one (rule 3).
+    /// Checks that the device is the right one (rule 3), and that no other node has it (rule 4).
     Verify,
     /// Makes the kernel refuse or accept writes to the zvol.
     SetAccess(Access),

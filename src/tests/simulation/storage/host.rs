@@ -212,6 +212,10 @@ impl NvmeTarget for SimHost {
         Ok(self.dataset_behind(namespace))
     }
 
+    fn note_sole_user(&self, _: &str, _: Option<(&str, u32)>) -> Result<(), Failure> {
+        Ok(())
+    }
+
     fn act_on_target(&self, act: &NvmeAct, deadline: Instant) -> Result<(), Failure> {
         self.run_nvme_act(act, deadline)
     }

@@ -18,6 +18,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::{NvmeAct, NvmeTarget};
 use crate::agent::host::port_group::PortGroup;
 use crate::model::authentication::{Authentication, Method};
+use crate::zvols::exported;
 
 impl NvmeTarget for KernelHost {
     fn ports(&self, group: &PortGroup) -> Vec<u16> {
@@ -71,6 +72,17 @@ impl NvmeTarget for KernelHost {
             // Fail instead of returning `None`. The device may be the right one, and its namespace must not be replaced while nodes use it.
             Err(error) => Err(Failure::kernel(error)),
         }
+    }
+
+    fn note_sole_user(&self, handle: &str, namespace: Option<(&str, u32)>) -> Result<(), Failure> {
+        let dev = &self.nvme.dev;
+        match namespace {
+            Some((nqn, nsid)) => {
+                exported::mark(dev, handle, &self.nvme.target.namespace_dir(nqn, nsid)?)?;
+            }
+            None => exported::unmark_if_gone(dev, handle)?,
+        }
+        Ok(())
     }
 
     fn act_on_target(&self, act: &NvmeAct, deadline: Instant) -> Result<(), Failure> {

@@ -26,6 +26,7 @@ use crate::zvols::{Opened, Zvols};
 #[derive(Debug)]
 pub struct KernelTarget {
     sys: PathBuf,
+    pub(super) dev: PathBuf,
     pub(super) target: Target,
     zvols: Arc<Zvols>,
     /// The target's TCP ports, one for each portal.
@@ -52,6 +53,7 @@ impl KernelTarget {
             .find(|id| taken.iter().all(|(used, _)| used != id));
         Ok(Self {
             sys: sys.clone(),
+            dev: dev.clone(),
             guests: Mutex::default(),
             backlogs: Backlogs::new(&config.roots),
             target,
