@@ -36,6 +36,7 @@ pub mod preflight;
 pub mod probe;
 pub mod process;
 pub mod reservation;
+pub mod scheduler;
 pub mod systemd;
 pub mod tracepoint;
 pub mod trim;

@@ -11,7 +11,7 @@ use crate::block::{self, DevId};
 use crate::mount::{self, Mount, Shown};
 use crate::nfsd::{self, Upcall, Upcalls};
 use crate::nvmet::Target;
-use crate::{authentication, cgroup, module, nfs, nvme, process, zfs};
+use crate::{authentication, cgroup, module, nfs, nvme, process, scheduler, zfs};
 
 /// A thread-local folder that is removed when the thread exits.
 struct Folder(PathBuf);
@@ -252,6 +252,7 @@ pub fn procfs(data: &[u8]) {
             data,
         );
         let _ = nfsd::busy_threads(proc, nfsd::Work::Requests);
+        scheduler::parse(&String::from_utf8_lossy(data), "copy thread");
         let clients = nfsd::clients(&proc.join("fs/nfsd"), &[IpAddr::from([10, 0, 0, 1])]);
         for client in clients.expect("readable files") {
             let _ = client.may_have_copies(devices[0], 15);

@@ -26,5 +26,7 @@ pub use daemon::{Daemon, find_daemon};
 pub(crate) use requests::fuzz as fuzz_requests;
 pub use requests::{Request, requests};
 pub use server::{Listen, PORT, Server, State, state};
-pub use threads::{RequestCounters, Thread, Work, busy_threads, copies_in_background};
+pub use threads::{
+    HiddenCopies, RequestCounters, Thread, Work, busy_threads, copies_in_background,
+};
 pub use upcalls::{Export, Handle, KnownHandle, NOBODY, Rights, RootMapping, Upcall, Upcalls};

@@ -1,7 +1,7 @@
 //! The kernel threads of the NFS server, as `/proc` shows them. They tell of work that [`super::requests()`] does not list, but not for whom
 //! it is done.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
@@ -9,12 +9,13 @@ use nix::errno::Errno;
 
 use crate::error::SysError;
 use crate::tracepoint::{Counter, Tracepoint};
-use crate::{attr, module};
+use crate::{attr, module, scheduler};
 
 /// `PF_KTHREAD` in `linux/sched.h`. Any program can give itself the name of a kernel thread, but not this flag.
 const KERNEL_THREAD: u64 = 0x0020_0000;
 /// A thread passes this once for each request, before it looks at any export (`svc_process_common`).
 const REQUEST_BEGINS: &str = "sunrpc/svc_process";
+const COPY_THREAD: &str = "copy thread";
 
 /// What a thread is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,6 +105,31 @@ pub fn busy_threads(proc: &Path, work: Work) -> Result<Vec<Thread>, SysError> {
     Ok(busy)
 }
 
+/// Threads that do [`Work::Copy`], for a caller whose `/proc` shows no kernel threads.
+#[derive(Debug, Default)]
+pub struct HiddenCopies(BTreeSet<u32>);
+
+impl HiddenCopies {
+    /// Those that run now.
+    pub fn find() -> Result<Self, SysError> {
+        scheduler::kernel_threads(COPY_THREAD, |_| false).map(Self)
+    }
+
+    /// Forgets those that have ended.
+    pub fn forget_ended(&mut self) -> Result<(), SysError> {
+        if !self.is_empty() {
+            let running = scheduler::kernel_threads(COPY_THREAD, |found| self.0.is_subset(found))?;
+            self.0.retain(|id| running.contains(id));
+        }
+        Ok(())
+    }
+
+    /// Whether none is left.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 fn read_if_busy(proc: &Path, pid: i32, work: Work) -> Result<Option<Thread>, SysError> {
     let folder = proc.join(pid.to_string());
     let stat = match attr::read(&folder.join("stat")) {
@@ -112,7 +138,7 @@ fn read_if_busy(proc: &Path, pid: i32, work: Work) -> Result<Option<Thread>, Sys
     };
     let name = match work {
         Work::Requests => "nfsd",
-        Work::Copy => "copy thread",
+        Work::Copy => COPY_THREAD,
     };
     let Some((state, started)) = parse_stat(&stat, name) else {
         return Ok(None);

@@ -91,8 +91,8 @@ fn hidden_processes(proc: &Path) -> Option<Finding> {
         Finding::warning(
             "pid.private",
             "not all processes of this machine are visible from here",
-            "an agent that runs here cannot release a raw block volume that was used on this host itself, nor see the \
-             NFS server's threads at a fence",
+            "an agent that runs here cannot release a raw block volume that was used on this host itself. At a fence, it \
+             sees the NFS server's copies only with debugfs, and its requests only since Linux 6.7",
             "in a pod: hostPID: true\non Talos: workloadIsolation: false, and reboot",
         )
     })

@@ -280,6 +280,16 @@ impl<'a> Member<'a> {
         self
     }
 
+    /// The same in a PID namespace of its own, as with the workload isolation of Talos.
+    #[must_use]
+    pub fn isolated(mut self) -> Self {
+        // The driver is not the main process of its unit then.
+        self.prefix = format!(
+            "--property=NotifyAccess=all --property=KillMode=control-group {OWN_MOUNTS}--pid --fork --mount-proc "
+        );
+        self
+    }
+
     /// The machine.
     pub fn vm(&self) -> &'a Vm {
         self.vm

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use zvolt_lab::fleet::Member;
 use zvolt_lab::{Running, Vm};
 
 use super::{MIB, wanted};
@@ -95,7 +96,15 @@ fn assert_holds_up_the_fence(hang: impl FnOnce(&TestVolume<'_>, &Hung) -> Runnin
 
 #[test]
 fn rule_04_no_copy_goes_on_after_the_fence() {
-    let fleet = Fleet::fresh();
+    assert_no_copy_goes_on(&Fleet::fresh());
+}
+
+#[test]
+fn rule_04_no_copy_goes_on_after_the_fence_by_an_agent_that_sees_no_threads() {
+    assert_no_copy_goes_on(&Fleet::fresh().with_storage(Member::storage(lab()).isolated()));
+}
+
+fn assert_no_copy_goes_on(fleet: &Fleet) {
     let storage = fleet.vm("storage0");
     let volume = fleet.create(&wanted("pvc-copied").size(1024 * MIB));
     volume.attach_and_mount("node0");

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Once};
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::nfsd::{self, Request, RequestCounters, Thread, Work};
-use zvolt_kernel::{SysError, mount};
+use zvolt_kernel::nfsd::{self, HiddenCopies, Request, RequestCounters, Thread, Work};
+use zvolt_kernel::{SysError, mount, process};
 
 use super::LEASE_SECONDS;
 use crate::ops::Locked as _;
@@ -63,6 +63,7 @@ pub(super) struct Unfinished {
     found_at: Instant,
     requests: Vec<Request>,
     threads: Vec<Thread>,
+    hidden_copies: HiddenCopies,
     /// Whose copies are yet to be looked for. That comes last, because a request can start one.
     copies_of: Option<FencedNode>,
 }
@@ -73,6 +74,7 @@ impl Unfinished {
             found_at: Instant::now(),
             requests: Vec::new(),
             threads: Vec::new(),
+            hidden_copies: HiddenCopies::default(),
             copies_of: None,
         }
     }
@@ -115,12 +117,13 @@ impl Unfinished {
             if count_from.take_if(|from| *from <= Instant::now()).is_some() {
                 self.count_requests(counters);
             }
-            if self.requests.is_empty() && self.threads.is_empty() {
+            if self.requests.is_empty() && self.threads.is_empty() && self.hidden_copies.is_empty()
+            {
                 let Some(node) = &self.copies_of else {
                     return Ok(true);
                 };
                 if node.may_have_copies(proc)? {
-                    self.threads = nfsd::busy_threads(proc, Work::Copy)?;
+                    self.find_copies(proc)?;
                 }
                 self.copies_of = None;
             } else if Instant::now() < end {
@@ -130,6 +133,22 @@ impl Unfinished {
                 return Ok(false);
             }
         }
+    }
+
+    /// Expiring the client would stop its copies, but several kernels then oops. A kernel without debugfs must not hold up the fence for
+    /// ever.
+    fn find_copies(&mut self, proc: &Path) -> Result<(), SysError> {
+        if process::sees_all_processes(proc)? {
+            self.threads = nfsd::busy_threads(proc, Work::Copy)?;
+            return Ok(());
+        }
+        match HiddenCopies::find() {
+            Ok(copies) => self.hidden_copies = copies,
+            Err(error) => {
+                tracing::warn!(%error, "a copy inside the NFS server may go on after this fence: run the agent in the host's PID namespace");
+            }
+        }
+        Ok(())
     }
 
     /// A failure only makes the wait longer.
@@ -147,7 +166,7 @@ impl Unfinished {
         }
         self.threads
             .retain(|thread| thread.is_busy(proc).unwrap_or(true));
-        Ok(())
+        self.hidden_copies.forget_ended()
     }
 }
 

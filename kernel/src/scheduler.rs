@@ -1,0 +1,69 @@
+//! The scheduler's list of all tasks, `sched/debug` in debugfs. Unlike `/proc`, it shows kernel threads in any PID namespace. Needs
+//! `CAP_SYS_ADMIN` and Linux 5.13, and before 6.15 `CONFIG_SCHED_DEBUG`.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+
+use crate::error::SysError;
+use crate::mount::{Access, FsMount, mount_detached};
+
+/// The list goes CPU by CPU, so it can miss a thread that changes its CPU meanwhile.
+const READS: usize = 8;
+
+/// The IDs that the kernel threads of this name have in the first PID namespace. Stops looking once they are `enough`.
+pub fn kernel_threads(
+    name: &str,
+    enough: impl Fn(&BTreeSet<u32>) -> bool,
+) -> Result<BTreeSet<u32>, SysError> {
+    // Nobody else sees this mount. Containers have none, and neither has Talos.
+    let debugfs = FsMount {
+        fs_type: "debugfs",
+        source: Path::new("debugfs"),
+        // All its mounts share one superblock, which a read-only mount would change for the whole host.
+        access: Access::ReadWrite,
+        options: &[],
+    };
+    let root = mount_detached(&debugfs, String::new)?;
+    let path = format!("/proc/self/fd/{}/sched/debug", root.as_raw_fd());
+    let mut found = BTreeSet::new();
+    for _ in 0..READS {
+        let list =
+            fs::read(&path).map_err(|e| SysError::os("read", "sched/debug in debugfs", e))?;
+        found.extend(parse(&String::from_utf8_lossy(&list), name));
+        if enough(&found) {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// A task's line has two characters of state, its name, its ID, figures, and its group (`print_task`). Any program can take the name of a
+/// kernel thread, but those of pods are not in the root group.
+pub(crate) fn parse(list: &str, name: &str) -> Vec<u32> {
+    let id_in = |line: &str| {
+        let rest = line.get(2..)?.trim_start().strip_prefix(name)?;
+        let mut words = rest.strip_prefix(' ')?.split_whitespace();
+        let id = words.next()?.parse().ok()?;
+        let group = words.find(|word| word.starts_with('/'));
+        group.is_none_or(|group| group == "/").then_some(id)
+    };
+    list.lines().filter_map(id_in).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_threads_of_that_name_in_the_root_group_are_found() {
+        let list = " S            task   PID       vruntime   eligible\n\
+                    >R     copy thread    11   4.1   E   7.2   120   0   0   /\n \
+                     D     copy thread 4194303   4.1   E   7.2   120\n \
+                     S     copy thread    13   4.1   E   7.2   120   0   0   /kubepods/pod1\n \
+                     S   copy thread14    15   4.1   E   7.2   120   0   0   /\n \
+                     I            nfsd    16   4.1   E   7.2   120   0   0   /\n";
+        assert_eq!(parse(list, "copy thread"), [11, 4_194_303]);
+    }
+}
