@@ -133,7 +133,8 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             Some(change) = self.storage_node_watch.next() => {
                 self.movable.known.on_host(&change);
                 self.look_at_pools();
-                if self.reconciler.forget_report_if_lost(&change) {
+                let is_behind = self.reconciler.request_check_if_behind(&change);
+                if self.reconciler.forget_report_if_lost(&change) || is_behind {
                     self.report_within(report_schedule::SOON);
                 }
             }

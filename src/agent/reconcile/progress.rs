@@ -16,7 +16,7 @@ use crate::agent::host::continuity::{FenceRecord, LogDevices};
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLocks;
-use crate::model::storage_node::{PoolProgress, PoolStatus};
+use crate::model::storage_node::{PoolProgress, PoolStatus, StorageNode};
 use crate::model::volume::{Volume, reason};
 use crate::ops::{Locked as _, clock, threads};
 use crate::store::{self, Objects as _, Store};
@@ -183,6 +183,25 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             )));
         }
         Ok(())
+    }
+
+    /// Requests a check if this host has reported a count that this agent has never reached, and returns whether it has. That happens when
+    /// a virtual machine is reverted together with its memory: no pool is imported then, and no agent starts.
+    pub(crate) fn request_check_if_behind(&self, change: &store::Change<StorageNode>) -> bool {
+        let store::Change::Stored(host) = change else {
+            return false;
+        };
+        let is_ahead = |entry: &PoolProgress| {
+            let pools = self.progress.pools.locked();
+            let known = entry.guid.parse().ok().and_then(|guid| pools.get(&guid));
+            known.is_some_and(|known| known.is_checked && entry.count > known.highest)
+        };
+        let is_behind = host.metadata.name == self.storage_node_name()
+            && host.status.progress.iter().any(is_ahead);
+        if is_behind {
+            self.progress.request_check();
+        }
+        is_behind
     }
 
     /// Writes a count that is above all earlier ones, and at least `lowest`. Returns it when it is on disk.

@@ -155,6 +155,35 @@ fn a_power_cut_a_move_and_a_restored_store_are_no_rewind() {
 }
 
 #[test]
+fn rule_14_a_host_that_is_reverted_with_its_memory_ends_its_mounts() {
+    // The agent's own report, that of another host, and one that the agent no longer remembers.
+    for (name, count, is_loss) in [
+        ("storage0", 5 + JUMP, false),
+        ("storage1", 6 + JUMP, false),
+        ("storage0", 6 + JUMP, true),
+    ] {
+        let mut agent = published("", AttachMode::Pooled);
+        let old = admission(&agent);
+        come_back_with(&agent, Some(5), LogDevices::Working);
+        start_again(&mut agent);
+
+        let mut host = StorageNode::new(name);
+        host.status.progress = vec![PoolProgress {
+            guid: "77".into(),
+            count,
+            log_worked_in: None,
+        }];
+        agent.store.nodes.put(host.clone());
+        let change = store::Change::Stored(host.into());
+        assert_eq!(agent.reconciler.request_check_if_behind(&change), is_loss);
+        agent.reconciler.check_progress("tank", 77).unwrap();
+        agent.reconcile::<Volume>("v");
+        assert_eq!(exported(&agent.host).contains(&old.nsid), !is_loss);
+        assert!(!agent.reconciler.request_check_if_behind(&change));
+    }
+}
+
+#[test]
 fn rule_14_a_declared_loss_ends_a_mount_that_is_served() {
     for attach in [AttachMode::Pooled, AttachMode::PerVolume] {
         with_each_kill(|acts| {
