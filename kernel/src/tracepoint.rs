@@ -2,15 +2,14 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::os::fd::{AsRawFd, FromRawFd, RawFd};
-use std::path::Path;
+use std::os::fd::{FromRawFd, RawFd};
 
 use libc::{SYS_perf_event_open, c_int, c_ulong, syscall};
 use nix::errno::Errno;
 
 use crate::attr;
 use crate::error::SysError;
-use crate::mount::{Access, FsMount, mount_detached};
+use crate::mount::PrivateMount;
 
 const PERF_TYPE_TRACEPOINT: u32 = 2;
 const PERF_FLAG_FD_CLOEXEC: c_ulong = 8;
@@ -35,19 +34,12 @@ pub struct Tracepoint {
 }
 
 impl Tracepoint {
-    /// `name` has the form `sunrpc/svc_process`. Uses a mount of tracefs that nobody else sees, because containers have none.
+    /// `name` has the form `sunrpc/svc_process`.
     pub fn find(name: &'static str) -> Result<Self, SysError> {
-        let tracefs = FsMount {
-            fs_type: "tracefs",
-            source: Path::new("tracefs"),
-            // All its mounts share one superblock, which a read-only mount would change for the whole host.
-            access: Access::ReadWrite,
-            options: &[],
-        };
-        let root = mount_detached(&tracefs, String::new)?;
-        let path = format!("/proc/self/fd/{}/events/{name}/id", root.as_raw_fd());
-        let id = attr::read(Path::new(&path))?.parse();
-        let id = id.map_err(|_| SysError::new("read", path, Errno::EBADMSG))?;
+        let tracefs = PrivateMount::of("tracefs")?;
+        let path = tracefs.join(&format!("events/{name}/id"));
+        let id = attr::read(&path)?.parse();
+        let id = id.map_err(|_| SysError::new("read", path.display(), Errno::EBADMSG))?;
         Ok(Self { name, id })
     }
 

@@ -15,6 +15,7 @@ mod detach;
 mod ffi;
 mod info;
 mod paths;
+mod private;
 mod selinux;
 mod sync;
 mod systemd;
@@ -44,6 +45,7 @@ pub use paths::{
     access_at, ask_server_at, filesystem_of, make_dir, make_file, open_at, open_base,
     open_dir_beneath, open_root, remove_dir, remove_file, state_at,
 };
+pub use private::PrivateMount;
 pub use selinux::has_selinux;
 pub use sync::Filesystem;
 pub use systemd::unmount_before_network;

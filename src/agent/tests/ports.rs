@@ -2,7 +2,19 @@
 
 use super::rig::config;
 use super::sim::agent::SimAgent;
+use super::write_caches::{exported, published};
 use super::*;
+use crate::model::volume::AttachMode;
+
+#[test]
+fn rule_04_after_a_boot_a_node_gets_its_volume_only_with_the_mark_that_keeps_local_pods_off() {
+    let mut agent = published("always", AttachMode::Pooled);
+    agent.host.reboot();
+    agent.restart();
+    agent.restore_exports();
+    let marked = agent.host.sole_users.lock().unwrap()["v"];
+    assert_eq!(exported(&agent.host), [marked]);
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_portal_address_delays_nothing_and_is_linked_when_it_appears() {

@@ -250,6 +250,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         if kind::of(&volume).may_have_cache_record() {
             self.unchecked.request_check(&volume.metadata.name);
         }
+        self.note_sole_user(&volume);
         let links = pass.build_export(&volume, pools);
         let is_temporary =
             matches!(&links, Err(ReconcileError::Failure(f)) if LATE_REASONS.contains(&f.reason));

@@ -229,9 +229,14 @@ fn rule_04_a_restored_store_gives_no_node_the_volume_of_a_pod_on_the_storage_hos
 
 #[test]
 fn rule_04_a_restored_store_gives_no_pod_on_the_storage_host_the_volume_of_a_node() {
-    for fs_type in ["ext4", RAW] {
+    // A pod does not see a configfs that its host has mounted later.
+    let without_configfs = "unshare --mount --propagation unchanged sh /var/tmp/without-configfs";
+    let script = r#"mount --make-rprivate /sys && umount /sys/kernel/config && exec "$@""#;
+    for (fs_type, runner) in [("ext4", without_configfs), (RAW, "")] {
         let mut fleet = Fleet::fresh();
         let storage = fleet.vm("storage0");
+        let write_script = format!("echo {} > /var/tmp/without-configfs", quote(script));
+        storage.ok(&write_script).unwrap();
         let volume = fleet.create(&Wanted::named(ID).fs(fs_type));
         let context = volume.attach_and_mount("storage0");
         let back_up = format!("cp -aT {STORE} /var/tmp/backup");
@@ -243,7 +248,9 @@ fn rule_04_a_restored_store_gives_no_pod_on_the_storage_host_the_volume_of_a_nod
         let restore = format!("rm -r {STORE} && mv /var/tmp/backup {STORE}");
         storage.ok(&restore).unwrap();
         // In a cluster, the node's driver can hear of the restore before the agent does.
-        let driver = Member::node(lab(), "storage0").beside_agent();
+        let driver = Member::node(lab(), "storage0")
+            .beside_agent()
+            .run_by(runner);
         driver.start().unwrap();
         fleet.nodes.insert("storage0", driver.csi().unwrap());
         let staged = volume_of(&fleet, fs_type).stage("storage0", &context);

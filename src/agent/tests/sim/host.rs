@@ -113,7 +113,9 @@ impl NvmeTarget for SimHost {
         Ok(zvols.find(|name| device(name) == namespace.device).cloned())
     }
 
-    fn note_sole_user(&self, _: &str, _: Option<(&str, u32)>) -> Result<(), Failure> {
+    fn note_sole_user(&self, handle: &str, namespace: Option<(&str, u32)>) -> Result<(), Failure> {
+        let mark = namespace.map(|(_, nsid)| (handle.to_owned(), nsid));
+        self.sole_users.lock().unwrap().extend(mark);
         Ok(())
     }
 

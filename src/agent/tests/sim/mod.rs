@@ -153,6 +153,8 @@ pub(crate) struct HostState {
     pub(crate) after_observing_storage: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// The elementary acts that were carried out.
     pub(crate) done: Mutex<Vec<String>>,
+    /// The ID of the namespace that each volume was last marked with. A reboot removes the marks.
+    pub(crate) sole_users: Mutex<BTreeMap<String, u32>>,
     /// How often the host was rebooted.
     pub(crate) reboots: Mutex<usize>,
     /// How often a pool and dataset were observed.
@@ -252,6 +254,7 @@ impl SimHost {
     /// Simulates a power cut and the next boot.
     pub(crate) fn reboot(&self) {
         *self.reboots.lock().unwrap() += 1;
+        self.sole_users.lock().unwrap().clear();
         let mut world = self.world.lock().unwrap();
         world.subsystems.clear();
         world.sizes_seen_by_hosts.clear();
