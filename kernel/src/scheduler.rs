@@ -3,11 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::fd::AsRawFd;
-use std::path::Path;
 
 use crate::error::SysError;
-use crate::mount::{Access, FsMount, mount_detached};
+use crate::mount::PrivateMount;
 
 /// The list goes CPU by CPU, so it can miss a thread that changes its CPU meanwhile.
 const READS: usize = 8;
@@ -17,16 +15,8 @@ pub fn kernel_threads(
     name: &str,
     enough: impl Fn(&BTreeSet<u32>) -> bool,
 ) -> Result<BTreeSet<u32>, SysError> {
-    // Nobody else sees this mount. Containers have none, and neither has Talos.
-    let debugfs = FsMount {
-        fs_type: "debugfs",
-        source: Path::new("debugfs"),
-        // All its mounts share one superblock, which a read-only mount would change for the whole host.
-        access: Access::ReadWrite,
-        options: &[],
-    };
-    let root = mount_detached(&debugfs, String::new)?;
-    let path = format!("/proc/self/fd/{}/sched/debug", root.as_raw_fd());
+    let debugfs = PrivateMount::of("debugfs")?;
+    let path = debugfs.join("sched/debug");
     let mut found = BTreeSet::new();
     for _ in 0..READS {
         let list =
@@ -40,14 +30,14 @@ pub fn kernel_threads(
 }
 
 /// A task's line has two characters of state, its name, its ID, figures, and its group (`print_task`). Any program can take the name of a
-/// kernel thread, but those of pods are not in the root group.
+/// kernel thread, but those of pods are not in the root group. A name is printed as it is, so it can also hold an ID, a slash or a newline.
 pub(crate) fn parse(list: &str, name: &str) -> Vec<u32> {
     let id_in = |line: &str| {
         let rest = line.get(2..)?.trim_start().strip_prefix(name)?;
-        let mut words = rest.strip_prefix(' ')?.split_whitespace();
+        let mut words = rest.strip_prefix(' ')?.split_whitespace().peekable();
         let id = words.next()?.parse().ok()?;
-        let group = words.find(|word| word.starts_with('/'));
-        group.is_none_or(|group| group == "/").then_some(id)
+        let is_whole = words.peek().is_some();
+        (is_whole && words.all(|word| word == "/" || !word.starts_with('/'))).then_some(id)
     };
     list.lines().filter_map(id_in).collect()
 }
@@ -63,6 +53,8 @@ mod tests {
                      D     copy thread 4194303   4.1   E   7.2   120\n \
                      S     copy thread    13   4.1   E   7.2   120   0   0   /kubepods/pod1\n \
                      S   copy thread14    15   4.1   E   7.2   120   0   0   /\n \
+                     S copy thread 1 /    17   4.1   E   7.2   120   0   0   /kubepods/pod1\n \
+                     S  copy thread 1\n    18   4.1   E   7.2   120   0   0   /kubepods/pod1\n \
                      I            nfsd    16   4.1   E   7.2   120   0   0   /\n";
         assert_eq!(parse(list, "copy thread"), [11, 4_194_303]);
     }

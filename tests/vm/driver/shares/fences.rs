@@ -104,6 +104,38 @@ fn rule_04_no_copy_goes_on_after_the_fence_by_an_agent_that_sees_no_threads() {
     assert_no_copy_goes_on(&Fleet::fresh().with_storage(Member::storage(lab()).isolated()));
 }
 
+#[test]
+fn rule_04_a_fence_waits_until_the_agent_can_look_for_copies_but_not_for_a_program_of_their_name() {
+    let fleet = Fleet::fresh().with_storage(Member::storage(lab()).isolated());
+    let storage = fleet.vm("storage0");
+    let volume = fleet.create(&wanted("pvc-open"));
+    volume.attach_and_mount("node0");
+    let hold = format!("exec sleep infinity > {}/file", volume.target());
+    let holder = fleet.vm("node0").spawn(&hold).unwrap();
+    SOON.until_ok(storage, "grep superblock /run/zvolt/nfsd/clients/*/states");
+    // With a CPU weight, it has a group of its own in the scheduler, as a pod has.
+    let lookalike = "systemd-run --collect --unit=lookalike -p CPUWeight=50 \
+        bash -c 'printf \"copy thread 1 /\" > /proc/self/comm; while sleep 9; do :; done'";
+    storage.ok(lookalike).unwrap();
+    SOON.until_ok(storage, "pgrep -x 'copy thread 1 /'");
+    let out_of_memory = "systemd-run --collect --unit=no-memory strace -f -o /run/no-memory -P /sched/debug \
+        -e trace=read -e inject=read:error=ENOMEM -p $(pgrep -xo zvolt)";
+    storage.ok(out_of_memory).unwrap();
+    SOON.until_ok(storage, "journalctl -u no-memory | grep attached");
+
+    let hasty = fleet.controller.within(Duration::from_secs(10));
+    let fenced = hasty.controller_unpublish(&volume.id, "node0");
+    let failed_read = "systemctl stop no-memory && grep INJECTED /run/no-memory";
+    storage.ok(failed_read).unwrap();
+    fenced.expect_err("the fence has not looked for copies");
+    retry_while_busy(|| volume.detach("node0"));
+
+    storage.ok("systemctl stop lookalike").unwrap();
+    holder.stop().unwrap();
+    remove_fenced(&volume, "node0");
+    fleet.assert_clean();
+}
+
 fn assert_no_copy_goes_on(fleet: &Fleet) {
     let storage = fleet.vm("storage0");
     let volume = fleet.create(&wanted("pvc-copied").size(1024 * MIB));

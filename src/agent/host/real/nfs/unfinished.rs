@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Once};
 use std::time::{Duration, Instant};
 
+use zvolt_kernel::error::Errno;
 use zvolt_kernel::nfsd::{self, HiddenCopies, Request, RequestCounters, Thread, Work};
 use zvolt_kernel::{SysError, mount, process};
 
@@ -21,6 +22,8 @@ const SHORT_ATTEMPT: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 /// Most requests end sooner, and those fences are spared the cost of counters.
 const COUNT_AFTER: Duration = Duration::from_millis(50);
+/// The scheduler's list in debugfs is missing or forbidden, and will stay so.
+const NO_DEBUGFS: [Errno; 4] = [Errno::ENODEV, Errno::ENOENT, Errno::EPERM, Errno::EACCES];
 
 /// The node that was cut off from a share.
 #[derive(Debug)]
@@ -144,9 +147,10 @@ impl Unfinished {
         }
         match HiddenCopies::find() {
             Ok(copies) => self.hidden_copies = copies,
-            Err(error) => {
+            Err(error) if NO_DEBUGFS.contains(&error.errno) => {
                 tracing::warn!(%error, "a copy inside the NFS server may go on after this fence: run the agent in the host's PID namespace");
             }
+            Err(error) => return Err(error),
         }
         Ok(())
     }
