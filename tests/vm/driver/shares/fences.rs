@@ -106,8 +106,11 @@ fn rule_04_no_copy_goes_on_after_the_fence_by_an_agent_that_sees_no_threads() {
 
 #[test]
 fn rule_04_a_fence_waits_until_the_agent_can_look_for_copies_but_not_for_a_program_of_their_name() {
+    let storage = lab().vm("storage0");
+    if has_linux(storage, [6, 10]) && !has_linux(storage, [6, 17]) {
+        return skip("Linux 6.10 to 6.16 does not copy in the background");
+    }
     let fleet = Fleet::fresh().with_storage(Member::storage(lab()).isolated());
-    let storage = fleet.vm("storage0");
     let volume = fleet.create(&wanted("pvc-open"));
     volume.attach_and_mount("node0");
     let hold = format!("exec sleep infinity > {}/file", volume.target());
