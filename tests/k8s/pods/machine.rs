@@ -72,6 +72,14 @@ pub(crate) fn on_all(act: impl Fn(&Vm) + Sync) {
     });
 }
 
+/// Linux's NVMe/TCP worker spins while a task that is sending waits for the CPU. A machine with only one then stands still for minutes.
+/// So tests with many writers call this before any node connects.
+pub(super) fn send_from_workers() {
+    let script = "[ $(nproc) -gt 1 ] || { echo options nvme-tcp wq_unbound=Y > /etc/modprobe.d/unbound.conf && \
+                  modprobe nvme-tcp && echo Y > /sys/module/nvme_tcp/parameters/wq_unbound; }";
+    on_all(|vm| drop(vm.ok(script).unwrap()));
+}
+
 fn write(vm: &Vm, path: &str, text: &str) {
     let (folder, _) = path.rsplit_once('/').unwrap();
     let script = format!("mkdir -p {folder} && printf %s {} > {path}", quote(text));

@@ -5,8 +5,8 @@ use std::thread;
 use serde_json::{Value, json};
 use zvolt_lab::container::{servers_image, write_servers_image};
 
-use super::fixture::Cluster;
-use super::machine::{CTR, on_all};
+use super::fixture::{Cluster, Mode};
+use super::machine::{CTR, on_all, send_from_workers};
 use super::pod::{DATA, Pod};
 use crate::fixture::kubernetes::DRIVER;
 use crate::fixture::machines::CONSUMERS;
@@ -194,7 +194,9 @@ fn for_each_site<T: Send>(act: impl Fn(usize, &Site) -> T + Sync) -> Vec<T> {
 
 #[test]
 fn slow_postgres_mariadb_nginx_and_sqlite_keep_their_data_on_filesystem_volumes_and_on_ext4() {
-    let cluster = Cluster::fresh();
+    let cluster = Cluster::bare();
+    send_from_workers();
+    let cluster = cluster.with_release(Mode::chosen(), &[]);
     let objects = &cluster.objects;
     import_image(&CONSUMERS);
     for (name, mut parameters) in classes() {

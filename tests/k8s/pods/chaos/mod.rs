@@ -31,9 +31,6 @@ use workloads::{NAMES, Workloads};
 
 /// How often the counts of the pods' programs are read.
 const SAMPLING: Duration = Duration::from_secs(3);
-/// Linux's NVMe/TCP worker spins while a task that is sending waits for the CPU. A machine with only one then stands still for minutes.
-const SEND_FROM_WORKERS: &str = "[ $(nproc) -gt 1 ] || { echo options nvme-tcp wq_unbound=Y > /etc/modprobe.d/chaos.conf && \
-                                 modprobe nvme-tcp && echo Y > /sys/module/nvme_tcp/parameters/wq_unbound; }";
 /// kubelet does not sync this file. If a power cut empties it, kubelet calls no driver for that directory, and never removes it.
 const REMOVE_TORN_RECORDS: &str = "for file in /var/lib/kubelet/pods/*/volumes/kubernetes.io~csi/*/vol_data.json; do \
                                    [ -s $file ] || [ ! -e $file ] || { rm -v $file; rmdir ${file%/*}/mount ${file%/*}; }; done; true";
@@ -113,7 +110,7 @@ fn run(seed: u64, encryption: Option<&str>) {
 /// Both agents get the same key file.
 fn start_cluster(second: &mut SecondHost) -> Cluster {
     let cluster = Cluster::bare();
-    machine::on_all(|vm| drop(vm.ok(SEND_FROM_WORKERS).unwrap()));
+    machine::send_from_workers();
     let key = "0123456789abcdef".repeat(4);
     create_namespace(&cluster.objects);
     let secret = json!({"metadata": {"name": "chaos"}, "stringData": {"chaos": key}});
