@@ -73,10 +73,10 @@ pub(crate) fn on_all(act: impl Fn(&Vm) + Sync) {
 }
 
 /// Linux's NVMe/TCP worker spins while a task that is sending waits for the CPU. A machine with only one then stands still for minutes.
-/// So tests with many writers call this before any node connects.
+/// So tests with many writers apply the remedy of `docs/production.md` before any node connects. Linux has that option since 6.9.
 pub(super) fn send_from_workers() {
-    let script = "[ $(nproc) -gt 1 ] || { echo options nvme-tcp wq_unbound=Y > /etc/modprobe.d/unbound.conf && \
-                  modprobe nvme-tcp && echo Y > /sys/module/nvme_tcp/parameters/wq_unbound; }";
+    let script = "[ $(nproc) -gt 1 ] || { echo options nvme-tcp wq_unbound=Y > /etc/modprobe.d/zvolt-nvme.conf && modprobe nvme-tcp && \
+                  loaded=/sys/module/nvme_tcp/parameters/wq_unbound && { [ ! -e $loaded ] || echo Y > $loaded; }; }";
     on_all(|vm| drop(vm.ok(script).unwrap()));
 }
 
