@@ -3,7 +3,6 @@
 use std::collections::{BTreeSet, HashMap};
 
 use uuid::Uuid;
-use uuid::fmt::Hyphenated;
 
 use crate::model::error::Error;
 use crate::model::object::{Metadata, Object};
@@ -63,12 +62,11 @@ impl WantedSnapshot {
         })
     }
 
-    /// Whether the name ends in a UUID, as those of Kubernetes do. Such a name is never used again.
+    /// Whether Kubernetes has made the name from the UID of its object, and so never uses it again. In another name, a UUID can be that of
+    /// the volume.
     pub(super) fn has_unique_name(&self) -> bool {
-        let end = self
-            .name
-            .get(self.name.len().saturating_sub(Hyphenated::LENGTH)..);
-        end.is_some_and(|end| Uuid::try_parse(end).is_ok())
+        let parts = self.name.split_once('-');
+        matches!(parts, Some(("snapshot" | "groupsnapshot", uid)) if Uuid::try_parse(uid).is_ok())
     }
 
     /// The request for the object that has this name now, or else for one that no earlier snapshot has had. The ID names the object, and

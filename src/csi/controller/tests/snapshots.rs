@@ -291,13 +291,14 @@ async fn a_name_that_is_used_again_gets_another_id_if_it_can_be_the_base_of_a_de
     let take = async |cluster: &Cluster, name: &str| {
         cluster.snapshot(name, "pvc-1").await.unwrap().snapshot_id
     };
-    let mut id = take(&cluster, "nightly").await;
+    let nightly = "nightly-pvc-1e26b4c1-5215-4030-80c1-d3a85c563343";
+    let mut id = take(&cluster, nightly).await;
     Arc::get_mut(&mut cluster.controller)
         .unwrap()
         .lists_changed_blocks = true;
     let mut earlier = Vec::new();
     for _ in 0..2 {
-        assert_eq!(take(&cluster, "nightly").await, id);
+        assert_eq!(take(&cluster, nightly).await, id);
         let parts = crate::model::snapshot::parse_id(&id).unwrap();
         cluster
             .controller
@@ -305,7 +306,7 @@ async fn a_name_that_is_used_again_gets_another_id_if_it_can_be_the_base_of_a_de
             .await
             .unwrap();
         earlier.push(id);
-        id = take(&cluster, "nightly").await;
+        id = take(&cluster, nightly).await;
         assert!(!earlier.contains(&id));
     }
     let name = "snapshot-0b1f6c1e-52a4-4d5c-9a57-3f0c2f6f4e11";

@@ -179,11 +179,17 @@ fn slow_changed_blocks_base_plus_delta_is_the_target_in_long_chains() {
 fn changed_blocks_start_from_the_right_one_of_two_snapshots_with_one_name() {
     let fleet = start();
     let volume = Raw::make(&fleet, "pvc-source");
-    let earlier = take(&fleet, &volume.id, 0);
+    // Tools put the volume's name into that of its snapshot.
+    let take_nightly = |number: u64| {
+        let name = format!("nightly-{number}-pvc-1e26b4c1-5215-4030-80c1-d3a85c563343");
+        let taken = fleet.controller.create_snapshot(&name, &volume.id);
+        taken.unwrap().snapshot_id
+    };
+    let earlier = take_nightly(0);
     fleet.controller.delete_snapshot(&earlier).unwrap();
     let [later, target] = [0, 1].map(|number| {
         write_mebibyte(&volume.id, number);
-        take(&fleet, &volume.id, number)
+        take_nightly(number)
     });
     assert_eq!(list(&fleet, Some(&earlier), &target)[0].0, 0);
     assert_eq!(list(&fleet, Some(&later), &target), [(MIB, 2 * MIB)]);
