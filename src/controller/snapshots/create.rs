@@ -63,12 +63,13 @@ impl<S: Store> Controller<S> {
         wanted: &WantedSnapshot,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
-        let mut unique = None;
-        if self.lists_changed_blocks && !wanted.has_unique_name() {
+        let mut resolved = None;
+        // Changed blocks may have been on when an earlier call made the object.
+        if !wanted.has_unique_name() {
             let existing = within(deadline, self.store.snapshots().list()).await?;
-            unique = Some(wanted.with_unique_object(&existing.objects));
+            resolved = Some(wanted.among(&existing.objects, self.lists_changed_blocks));
         }
-        let wanted = unique.as_ref().unwrap_or(wanted);
+        let wanted = resolved.as_ref().unwrap_or(wanted);
         let watch = &mut self.store.snapshots().watch(Some(&wanted.object));
         let written = timeline
             .wait("snapshot.create", self.write_snapshot(wanted, deadline))

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use uuid::Uuid;
+use uuid::fmt::Hyphenated;
 
 use crate::model::error::Error;
 use crate::model::object::{Metadata, Object};
@@ -66,18 +66,22 @@ impl WantedSnapshot {
     /// the volume.
     pub(super) fn has_unique_name(&self) -> bool {
         let parts = self.name.split_once('-');
-        matches!(parts, Some(("snapshot" | "groupsnapshot", uid)) if Uuid::try_parse(uid).is_ok())
+        matches!(parts, Some(("snapshot" | "groupsnapshot", uid)) if uid.parse::<Hyphenated>().is_ok())
     }
 
-    /// The request for the object that has this name now, or else for one that no earlier snapshot has had. The ID names the object, and
-    /// a delta from the wrong one of two snapshots with the same ID would lack blocks.
-    pub(super) fn with_unique_object(&self, existing: &[Snapshot]) -> Self {
+    /// The request for the object that has this name now. Without one, a snapshot that can be the base of a delta gets an object that no
+    /// earlier one has had. The ID names the object, and a delta from the wrong one of two snapshots with the same ID would lack blocks.
+    pub(super) fn among(&self, existing: &[Snapshot], can_be_base: bool) -> Self {
         let same = existing
             .iter()
             .find(|s| s.spec.kind == self.kind && s.spec.snap_name == self.name);
-        let new = || names::handle_of(&format!("{}/{}", self.object, random_uuid()));
+        let object = match same {
+            Some(same) => same.metadata.name.clone(),
+            None if can_be_base => names::handle_of(&format!("{}/{}", self.object, random_uuid())),
+            None => self.object.clone(),
+        };
         Self {
-            object: same.map_or_else(new, |same| same.metadata.name.clone()),
+            object,
             ..self.clone()
         }
     }

@@ -284,31 +284,60 @@ async fn a_group_can_only_be_deleted_as_a_whole() {
     assert_eq!(cluster.objects().await.len(), 1);
 }
 
-#[tokio::test]
-async fn a_name_that_is_used_again_gets_another_id_if_it_can_be_the_base_of_a_delta() {
-    let mut cluster = Cluster::new(Agent::Succeeds);
-    cluster.create_default().await;
-    let take = async |cluster: &Cluster, name: &str| {
-        cluster.snapshot(name, "pvc-1").await.unwrap().snapshot_id
-    };
-    let nightly = "nightly-pvc-1e26b4c1-5215-4030-80c1-d3a85c563343";
-    let mut id = take(&cluster, nightly).await;
+fn list_changed_blocks(cluster: &mut Cluster, is_on: bool) {
     Arc::get_mut(&mut cluster.controller)
         .unwrap()
-        .lists_changed_blocks = true;
-    let mut earlier = Vec::new();
-    for _ in 0..2 {
-        assert_eq!(take(&cluster, nightly).await, id);
-        let parts = crate::model::snapshot::parse_id(&id).unwrap();
-        cluster
-            .controller
-            .delete_snapshot(parts, deadline())
-            .await
-            .unwrap();
-        earlier.push(id);
-        id = take(&cluster, nightly).await;
-        assert!(!earlier.contains(&id));
+        .lists_changed_blocks = is_on;
+}
+
+async fn id_of(cluster: &Cluster, name: &str) -> String {
+    cluster.snapshot(name, "pvc-1").await.unwrap().snapshot_id
+}
+
+#[tokio::test]
+async fn a_name_that_is_used_again_gets_another_id_if_it_can_be_the_base_of_a_delta() {
+    for name in [
+        "nightly",
+        "nightly-pvc-1e26b4c1-5215-4030-80c1-d3a85c563343",
+        "snapshot-d41d8cd98f00b204e9800998ecf8427e",
+    ] {
+        let mut cluster = Cluster::new(Agent::Succeeds);
+        cluster.create_default().await;
+        let mut id = id_of(&cluster, name).await;
+        list_changed_blocks(&mut cluster, true);
+        let mut earlier = Vec::new();
+        for _ in 0..2 {
+            assert_eq!(id_of(&cluster, name).await, id);
+            let parts = crate::model::snapshot::parse_id(&id).unwrap();
+            cluster
+                .controller
+                .delete_snapshot(parts, deadline())
+                .await
+                .unwrap();
+            earlier.push(id);
+            id = id_of(&cluster, name).await;
+            assert!(!earlier.contains(&id), "{name}");
+        }
     }
-    let name = "snapshot-0b1f6c1e-52a4-4d5c-9a57-3f0c2f6f4e11";
-    assert_eq!(take(&cluster, name).await, format!("pvc-1@{name}"));
+}
+
+#[tokio::test]
+async fn a_retry_finds_its_snapshot_after_changed_blocks_were_turned_off() {
+    let mut cluster = Cluster::new(Agent::Succeeds);
+    cluster.create_default().await;
+    list_changed_blocks(&mut cluster, true);
+    let id = id_of(&cluster, "nightly").await;
+    list_changed_blocks(&mut cluster, false);
+    assert_eq!(id_of(&cluster, "nightly").await, id);
+}
+
+#[tokio::test]
+async fn the_names_of_kubernetes_get_no_random_part() {
+    let mut cluster = Cluster::new(Agent::Succeeds);
+    cluster.create_default().await;
+    list_changed_blocks(&mut cluster, true);
+    for prefix in ["snapshot", "groupsnapshot"] {
+        let name = format!("{prefix}-0b1f6c1e-52a4-4d5c-9a57-3f0c2f6f4e11");
+        assert_eq!(id_of(&cluster, &name).await, format!("pvc-1@{name}"));
+    }
 }
