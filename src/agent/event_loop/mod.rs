@@ -306,7 +306,8 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         self.cache_modes
             .send_replace(count_cache_modes(self.volumes.all()));
         // Healing may wait for free space.
-        if self.volumes.all().any(Volume::has_dead_mount) {
+        if self.reconciler.progress.take_put_off() || self.volumes.all().any(Volume::has_dead_mount)
+        {
             self.report_within(report_schedule::PERIOD);
         }
         let usable: Vec<String> = match pools {

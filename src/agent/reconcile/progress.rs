@@ -1,10 +1,12 @@
 //! Notices that a pool has come back without writes that it had confirmed (rule 14).
 //!
-//! A counter in the pool rises now and then. Only when a value is on disk is it copied to the StorageNode. So neither a power cut, nor a
-//! stay on another host, nor a restore of the store can leave the pool with a lower value than the store. ZFS' own transaction groups would
-//! not do: a rewind to a checkpoint goes on counting them. The counter misses a rewind by seconds, so the host is asked too.
+//! A counter in the pool rises after any other write. Only when a value is on disk is it copied to the StorageNode. So neither a power cut,
+//! nor a stay on another host, nor a restore of the store can leave the pool with a lower value than the store. ZFS' own transaction groups
+//! would not do: a rewind to a checkpoint goes on counting them. The counter misses a rewind by seconds, so the host is asked too.
 
 use std::collections::HashMap;
+use std::mem;
+use std::ops::BitOr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -21,9 +23,7 @@ use crate::model::volume::{Volume, reason};
 use crate::ops::{Locked as _, clock, threads};
 use crate::store::{self, Objects as _, Store};
 
-/// The counter rises after so many bytes. That is far more than its own write takes, so an idle pool stays idle.
-const RISE_BYTES: u64 = 64 << 20;
-/// It rises no more often than this, unless that was requested.
+/// The counter rises no more often than this, unless that was requested.
 const RISE_PAUSE: Duration = Duration::from_secs(60);
 /// The counter jumps by this much when an agent begins to serve the pool. A smaller lead over the store is only a report that is missing.
 pub(crate) const JUMP: u64 = 10_000;
@@ -53,9 +53,13 @@ struct Known {
     highest: u64,
     /// The last count that this agent has brought to disk.
     written: u64,
-    /// When the last rise began, and how many bytes the pool had written then; `None` if a rise is requested.
-    last_rise: Option<(Instant, u64)>,
+    /// When the last rise began; `None` if a rise is requested.
+    last_rise: Option<Instant>,
+    /// How many bytes the pool had written when that rise ended. They include its own, so an idle pool stays idle.
+    counted_bytes: u64,
     is_rising: bool,
+    /// Whether the last report has seen writes whose rise had to wait.
+    is_put_off: bool,
     /// Namespace IDs below this one may have been assigned twice.
     lowest_namespace_id: u32,
 }
@@ -63,14 +67,17 @@ struct Known {
 impl Known {
     /// Returns whether it is time to write the next count.
     fn begin_rise(&mut self, written_bytes: u64, now: Instant) -> bool {
-        let is_due = self.last_rise.is_none_or(|(at, bytes)| {
-            now >= at + RISE_PAUSE && written_bytes.abs_diff(bytes) >= RISE_BYTES
-        });
+        let was_written = written_bytes != self.counted_bytes;
+        let is_due = self
+            .last_rise
+            .is_none_or(|at| was_written && now >= at + RISE_PAUSE);
         if !is_due || self.is_rising || !self.is_checked {
+            self.is_put_off = was_written;
             return false;
         }
         self.is_rising = true;
-        self.last_rise = Some((now, written_bytes));
+        self.last_rise = Some(now);
+        self.counted_bytes = written_bytes;
         true
     }
 }
@@ -96,6 +103,15 @@ impl Progress {
                 known.last_rise = None;
             }
         }
+    }
+
+    /// Whether the last report has put off a rise, and so needs another one soon. It says that only once.
+    pub(crate) fn take_put_off(&self) -> bool {
+        let mut pools = self.pools.locked();
+        let put_off = pools
+            .values_mut()
+            .map(|known| mem::take(&mut known.is_put_off));
+        put_off.fold(false, BitOr::bitor)
     }
 
     /// Notes that the events up to the write of this count were handled. After a gap in them, only a check can say that.
@@ -345,12 +361,14 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let written = entered
             .as_ref()
             .and_then(|_| self.try_next_count(pool, guid, 0));
+        self.progress.with(guid, |known| match written {
+            Some(count) => known.written = count,
+            None => known.last_rise = None,
+        });
+        let activity = written.and_then(|_| self.host.activity(pool).ok());
         self.progress.with(guid, |known| {
             known.is_rising = false;
-            match written {
-                Some(count) => known.written = count,
-                None => known.last_rise = None,
-            }
+            known.counted_bytes = activity.map_or(known.counted_bytes, |now| now.written);
         });
         if written.is_some()
             && let Err(error) = self.host.skip_history(pool, guid)
@@ -385,21 +403,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_counter_of_an_idle_pool_rises_only_once() {
-        let start = Instant::now();
-        let mut known = Known {
-            is_checked: true,
-            ..Known::default()
+    fn rule_14_the_counter_rises_after_any_write_and_rests_in_an_idle_pool() {
+        let (progress, start) = (Progress::default(), Instant::now());
+        let begin = |bytes, pauses| {
+            let now = start + pauses * RISE_PAUSE;
+            let has_begun = progress.with(1, |known| known.begin_rise(bytes, now));
+            (has_begun, progress.take_put_off())
         };
-        assert!(known.begin_rise(0, start));
-        assert!(
-            !known.begin_rise(RISE_BYTES, start + RISE_PAUSE),
-            "the pool hangs"
-        );
-        known.is_rising = false;
-        assert!(!known.begin_rise(1 << 20, start + 100 * RISE_PAUSE));
-        assert!(!known.begin_rise(RISE_BYTES, start));
-        assert!(known.begin_rise(RISE_BYTES, start + RISE_PAUSE));
+        progress.with(1, |known| known.is_checked = true);
+        assert_eq!(begin(0, 0), (true, false));
+        assert_eq!(begin(512, 1), (false, true), "the pool hangs");
+        progress.with(1, |known| known.is_rising = false);
+        assert_eq!(begin(0, 100), (false, false));
+        assert_eq!(begin(512, 0), (false, true));
+        assert!(!progress.take_put_off());
+        assert_eq!(begin(512, 1), (true, false));
     }
 
     #[test]

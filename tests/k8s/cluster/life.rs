@@ -1,11 +1,12 @@
 //! The life of a volume over the Kubernetes API, and the requests that it costs.
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use zvolt_lab::orchestrator::{Csi, Wanted};
 use zvolt_lab::snapshots::ContentSource;
+use zvolt_lab::wait::{Wait, accept};
 use zvolt_proto::csi;
 
 use super::fixture::{Cluster, Controller, FS, names_of};
@@ -188,6 +189,21 @@ fn a_publish_writes_to_the_api_twice() {
     cluster.assert_clean();
 }
 
+/// The agent reports the last writes to its pool within a minute and a half.
+pub(super) fn wait_until_writes_are_reported(cluster: &Cluster) {
+    let get = "zfs get -Ho value zfs.csi.randomvariable.co.uk:progress tank/csi";
+    let count = || cluster.agent.vm().ok(get).unwrap();
+    let mut last = (count(), Instant::now());
+    let wait = Wait::seconds(300).every_ms(5000);
+    wait.until("the counter of the pool rests", || {
+        let now = count();
+        if now != last.0 {
+            last = (now, Instant::now());
+        }
+        accept(last.1.elapsed(), |rest| rest.as_secs() > 100)
+    });
+}
+
 #[test]
 fn an_idle_cluster_sends_no_api_requests_but_for_leases() {
     /// Longer than the interval at which an agent checks its pools.
@@ -195,7 +211,7 @@ fn an_idle_cluster_sends_no_api_requests_but_for_leases() {
     let cluster = Cluster::fresh();
     let volume = cluster.create("pvc-quiet");
     volume.attach("node0").unwrap();
-    thread::sleep(Duration::from_secs(5));
+    wait_until_writes_are_reported(&cluster);
     let before = api_requests(&cluster).len();
     let with_leases = all_api_requests(&cluster).len();
     thread::sleep(IDLE);

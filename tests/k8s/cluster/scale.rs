@@ -15,7 +15,7 @@ use zvolt_lab::wait::{Wait, accept};
 use zvolt_proto::csi;
 
 use super::fixture::{Cluster, Controller, agent_on, install_kubeconfig};
-use super::life::{api_requests, is_write};
+use super::life::{api_requests, is_write, wait_until_writes_are_reported};
 use crate::plane::plane;
 use crate::print_uncaptured;
 
@@ -186,7 +186,7 @@ impl Requests {
 /// Observes the controller and the agent beside an agent on `empty_host` that has no volumes.
 fn assert_idle(cluster: &Cluster, controller: &Controller, empty_host: &Vm) {
     // After its start, the agent reads each dataset once to find the trash, and checks the pools that were just written to.
-    thread::sleep(MINUTE);
+    wait_until_writes_are_reported(cluster);
     let cpu = || Usage::of_driver_on(cluster.agent.vm()).cpu;
     Wait::seconds(300).until("the agent has searched its pool", || {
         let before = cpu();

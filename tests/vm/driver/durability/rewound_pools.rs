@@ -1,10 +1,14 @@
 //! A mount never goes on with a pool that was imported in an older state.
 
+use std::thread;
+use std::time::Duration;
+
 use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
 use zvolt_lab::durability::{Case, Writer};
 use zvolt_lab::fleet::{STORE, scrub};
 use zvolt_lab::orchestrator::Wanted;
+use zvolt_lab::wait::Wait;
 
 use super::rewinds::{PATIENCE, wait_for_loss, write_to};
 use super::{Outage, health, volume_of};
@@ -18,6 +22,21 @@ fn rewind(pool: &str) -> String {
         "zdb -lu /var/tmp/rewinds/{pool} | awk '$1 == \"txg\" {{ print $3 }}' | sort -n | tail -1"
     );
     format!("-T $(( $({newest}) - 1 )) {pool}")
+}
+
+/// A command that prints the pool's counter.
+fn count(pool: &str) -> String {
+    format!("zfs get -Ho value zfs.csi.randomvariable.co.uk:progress {pool}/csi")
+}
+
+/// A command that succeeds if the counter is above `before`, and in the store.
+fn has_risen(pool: &str, before: &str) -> String {
+    format!(
+        "count=$({}) && [ $count -gt {} ] && cat {STORE}/storagenodes/*.json | tr -d ' \\n\"' | \
+         grep guid:$(zpool get -Ho value guid {pool}),count:$count,",
+        count(pool),
+        before.trim()
+    )
 }
 
 /// Pools in files. Each has a log device, and is not imported at a boot.
@@ -59,15 +78,9 @@ fn slow_rule_14_mounts_end_only_in_the_pools_that_come_back_older() {
         volume.attach_and_mount("node0");
         Writer::start(fleet.vm("node0"), &volume.id, &volume.target()).unwrap()
     });
-    let count = "zfs get -Ho value zfs.csi.randomvariable.co.uk:progress rewound/csi";
-    let before = storage.ok(count).unwrap();
+    let before = storage.ok(&count("rewound")).unwrap();
     storage.ok("zpool checkpoint rewound").unwrap();
-    let is_stored = format!(
-        "count=$({count}) && [ $count -gt {} ] && cat {STORE}/storagenodes/*.json | tr -d ' \\n\"' | \
-         grep guid:$(zpool get -Ho value guid rewound),count:$count,",
-        before.trim()
-    );
-    SOON.until_ok(storage, &is_stored);
+    SOON.until_ok(storage, &has_risen("rewound", &before));
     // The checkpoint has raised the counters of all pools. That must not be in the transaction group which a rewind discards.
     let more_groups = "for n in 1 2 3 4; do zfs set test:n=$n recovered; done; sync";
     storage.ok(more_groups).unwrap();
@@ -179,5 +192,45 @@ fn slow_rule_14_a_rewind_and_a_rollback_are_found_after_another_reboot() {
         volume.unmount_and_detach("node0");
         volume.delete();
     }
+    fleet.assert_clean();
+}
+
+/// Reverted disks leave no trace in the pool's history.
+#[test]
+fn slow_rule_14_reverted_disks_are_noticed_by_a_single_lost_write() {
+    let mut fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    let _pools = FilePools::create(storage, &["quiet"]);
+    let wanted = Wanted::named("quiet").fs(RAW).parameter("pool", "quiet");
+    fleet.create(&wanted).attach_and_mount("node0");
+    // A new dataset makes the agent look at all pools within 30 s.
+    let look = "zfs create tank/look && zfs destroy tank/look";
+    let count_after = |seconds| {
+        storage.ok(look).unwrap();
+        thread::sleep(Duration::from_secs(seconds));
+        storage.ok(&count("quiet")).unwrap()
+    };
+    let before = count_after(120);
+    assert_eq!(count_after(100), before, "the pool is idle");
+
+    let files = "/var/tmp/rewinds";
+    let save = format!("mkdir {files}/old && cp --sparse=always {files}/quiet* {files}/old");
+    storage.ok(&save).unwrap();
+    let case = Case::new(RAW, "", "pooled");
+    write_to(&volume_of(&fleet, case, "quiet")).unwrap();
+    storage.ok(look).unwrap();
+    let wait = Wait::seconds(120).every_ms(2000);
+    wait.until_ok(storage, &has_risen("quiet", &before));
+    storage.ok("sync").unwrap();
+
+    Outage::PowerCut.happen(storage);
+    let revert = format!("mv {files}/old/* {files} && {IMPORT} quiet");
+    storage.ok(&revert).unwrap();
+    fleet.start_storage();
+    wait_for_loss(storage, "quiet", "older state");
+    let volume = volume_of(&fleet, case, "quiet");
+    write_to(&volume).unwrap_err();
+    volume.unmount_and_detach("node0");
+    volume.delete();
     fleet.assert_clean();
 }
