@@ -63,7 +63,7 @@ pub(super) async fn record_snapshot(store: &impl Store, snapshot: &Snapshot) -> 
     // The members of a group are not copied. A forgotten pool that returns keeps all its data.
     if snapshot.spec.kind != SnapshotKind::Single
         || snapshot.is_forgotten()
-        || (snapshot.is_deleting() && snapshot.metadata.guards_data())
+        || (snapshot.is_deleting() && snapshot.keeps_data())
     {
         return Ok(());
     }

@@ -260,7 +260,7 @@ async fn delete_with_data<T: Reconciled>(
     cause: Cause,
 ) -> Result<(), store::Error> {
     let is_unfinished = cause == Cause::Call && !object.was_ready();
-    if !is_unfinished && !object.metadata().guards_data() {
+    if !is_unfinished && !object.metadata().guards_data(object.was_ready()) {
         return objects.delete(object).await;
     }
     let mut meant = object.clone();

@@ -93,10 +93,11 @@ impl Metadata {
         self.annotations.had_data.is_some() || self.labels.velero_restore.is_some()
     }
 
-    /// Whether the data outlives a deletion of the object. An object without the mark is not guarded, because its controller may be too old
-    /// to say that it means the data.
-    pub fn guards_data(&self) -> bool {
-        self.annotations.had_data.is_some() && !self.gives_up_data()
+    /// Whether the data outlives a deletion of the object. One without either annotation is not guarded, because its controller may be too
+    /// old to say that it means the data.
+    pub fn guards_data(&self, was_ready: bool) -> bool {
+        let awaits_mark = was_ready && self.annotations.requested_at.is_some();
+        (self.annotations.had_data.is_some() || awaits_mark) && !self.gives_up_data()
     }
 
     /// Whether whoever deletes the object has said that the data is meant too.
@@ -113,7 +114,8 @@ impl Volume {
 
     /// Whether the dataset, its copies and its key stay when the object is deleted.
     pub fn keeps_data(&self) -> bool {
-        self.spec.deletion_policy == DeletionPolicy::Retain || self.metadata.guards_data()
+        self.spec.deletion_policy == DeletionPolicy::Retain
+            || self.metadata.guards_data(self.status.was_ready)
     }
 
     /// Notes that the arrival and the resyncs in a restored spec are over. A repeated resync would destroy copies.
@@ -124,6 +126,11 @@ impl Volume {
 }
 
 impl Snapshot {
+    /// Whether the ZFS snapshots stay when the object is deleted.
+    pub fn keeps_data(&self) -> bool {
+        self.metadata.guards_data(self.status.was_ready)
+    }
+
     /// Whether the object has lost its status.
     pub fn is_restored(&self) -> bool {
         self.metadata.had_data() && !self.status.was_ready

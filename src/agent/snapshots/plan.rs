@@ -280,7 +280,7 @@ fn delete(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result<P
     if !snapshot.metadata.finalizers.iter().any(|f| f == FINALIZER) {
         return Ok(None);
     }
-    if snapshot.metadata.guards_data() {
+    if snapshot.keeps_data() {
         return Ok(Some(Work::Finish(operation::DELETE_SNAPSHOT, Vec::new())));
     }
     // Require the right pool, or we would leak a snapshot that only seems to be missing. This includes pending snapshots, which may already

@@ -113,7 +113,8 @@ mod tests {
     use crate::store::dir::DirStore;
 
     #[tokio::test]
-    async fn rule_15_a_volume_that_became_ready_while_no_controller_ran_is_guarded_at_once() {
+    async fn rule_15_a_volume_that_became_ready_while_no_controller_ran_is_guarded_and_then_marked()
+    {
         let folder = tempfile::tempdir().unwrap();
         let store = Arc::new(DirStore::open(folder.path()).unwrap());
         let mut wanted = volume("new");
@@ -121,13 +122,14 @@ mod tests {
         let mut ready = store.volumes().create(wanted).await.unwrap();
         ready.status.was_ready = true;
         ready.status.device_guid = Some("0a".repeat(16));
-        store.volumes().update_status(ready).await.unwrap();
+        let ready = store.volumes().update_status(ready).await.unwrap();
+        assert!(ready.keeps_data());
 
         let mut watch = store.volumes().watch(Some("new"));
         tokio::spawn(mark_data(store.clone()));
         let deadline = (Instant::now() + ROLLOUT / 10).into_std();
-        let guarded = |v: Option<&Volume>| v.filter(|v| v.keeps_data()).map(|_| Ok(()));
-        wait_until(&mut watch, None, deadline, "has no mark", guarded)
+        let marked = |v: Option<&Volume>| v.filter(|v| v.metadata.had_data()).map(|_| Ok(()));
+        wait_until(&mut watch, None, deadline, "has no mark", marked)
             .await
             .unwrap();
     }

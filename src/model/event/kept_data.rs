@@ -18,7 +18,7 @@ pub fn of_volume(volume: &Volume) -> Option<Event> {
 
 /// The Event for a deleted Snapshot; `None` if its data was destroyed.
 pub fn of_snapshot(snapshot: &Snapshot) -> Option<Event> {
-    let is_kept = snapshot.metadata.guards_data();
+    let is_kept = snapshot.keeps_data();
     is_kept.then(|| {
         kept(
             Subject::of(Kind::Snapshot, snapshot),
