@@ -14,7 +14,8 @@ impl Zfs {
     /// Prepends text and a space to a user property. `additions` maps datasets of `pool` to their text. The text is not added if the value
     /// already contains it. An inherited or received value is treated as empty. A dataset that does not exist is skipped.
     ///
-    /// Entries that begin after `limit` bytes are dropped. Those that end in [`PIN`] stay, as far as they fit into twice that size.
+    /// Entries that begin after `limit` bytes are dropped. Those that end in [`PIN`] stay, as far as they fit into twice that size. The rest
+    /// of them go to the properties `PROPERTY.1`, `PROPERTY.2` and so on, because ZFS limits a value to 8 KiB.
     ///
     /// All datasets change in one transaction group, and the call returns when that is on disk. After an error, some may have changed.
     pub fn prepend_to_lists(
@@ -28,7 +29,10 @@ impl Zfs {
         let limit = CString::new(limit.to_string()).unwrap_or_default();
         let mut pairs = vec![(c"@property".into(), key), (c"@limit".into(), limit)];
         for (dataset, text) in additions {
-            let (_, text) = name::user_property(dataset, property, text)?;
+            // The text may be longer than a value.
+            let text = CString::new(text.as_str()).map_err(|_| {
+                Error::bad_property(dataset, property, text, "the value contains a NUL")
+            })?;
             pairs.push((name::dataset(dataset)?, text));
         }
         let mut arguments = NvList::of_strings(self.libraries, pool, &pairs)?;
@@ -55,28 +59,63 @@ const CALL: &str = "zfs.sync.set_prop";
 const PREPEND: &CStr = c"
     local arg = ...
     local property, limit = arg['@property'], tonumber(arg['@limit'])
+    local function own(dataset, name)
+        local value, source = zfs.get_prop(dataset, name)
+        return source == dataset and value or ''
+    end
     local function shorten(list)
         local border = string.find(list, ' ', limit, true)
         if border == nil then
-            return list
+            return list, {}
         end
-        local kept = string.sub(list, 1, border - 1)
-        for entry in string.gmatch(string.sub(list, border), ' [^ !]+!') do
-            if #kept + #entry > 2 * limit then
-                break
+        local kept, rest = string.sub(list, 1, border - 1), {}
+        for entry in string.gmatch(string.sub(list, border), ' ([^ !]+!)') do
+            if #kept + #entry < 2 * limit then
+                kept = kept .. ' ' .. entry
+            else
+                rest[#rest + 1] = entry
             end
-            kept = kept .. entry
         end
-        return kept
+        return kept, rest
+    end
+    local function overflow(dataset, entries)
+        local number = 0
+        while #entries > 0 do
+            number = number + 1
+            local name = property .. '.' .. number
+            local old = own(dataset, name)
+            local page, rest = old, {}
+            for _, entry in ipairs(entries) do
+                if page == '' then
+                    page = entry
+                elseif not string.find(page, entry, 1, true) then
+                    if #page + #entry < 2 * limit then
+                        page = page .. ' ' .. entry
+                    else
+                        rest[#rest + 1] = entry
+                    end
+                end
+            end
+            local errno = page == old and 0 or zfs.sync.set_prop(dataset, name, page)
+            if errno ~= 0 then
+                return errno
+            end
+            entries = rest
+        end
+        return 0
     end
     local failed = 0
     for dataset, list in pairs(arg) do
         if string.sub(dataset, 1, 1) ~= '@' and zfs.exists(dataset) then
-            local old, source = zfs.get_prop(dataset, property)
-            if old ~= nil and source == dataset then
+            local old = own(dataset, property)
+            if old ~= '' then
                 list = string.find(old, list, 1, true) and old or list .. ' ' .. old
             end
-            local errno = zfs.sync.set_prop(dataset, property, shorten(list))
+            local kept, rest = shorten(list)
+            local errno = overflow(dataset, rest)
+            if errno == 0 then
+                errno = zfs.sync.set_prop(dataset, property, kept)
+            end
             if errno ~= 0 then
                 failed = errno
             end

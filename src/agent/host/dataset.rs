@@ -3,6 +3,7 @@
 use uuid::Uuid;
 use zvolt_kernel::zfs::{PoolState, Properties, locked_by};
 
+use super::ended;
 use super::failure::Failure;
 use super::key_record::reference_in;
 use super::properties::{KEY, SIZE, property_name};
@@ -188,6 +189,11 @@ impl Dataset {
     /// One of zvolt's user properties, by its name without the prefix, if it is set on the dataset itself.
     pub fn property(&self, key: &str) -> Option<&str> {
         self.own.get(&property_name(key)).map(String::as_str)
+    }
+
+    /// Whether its record of ended admissions has this entry.
+    pub fn has_ended(&self, entry: &str) -> bool {
+        ended::is_recorded(&self.own, entry)
     }
 
     /// The size of the volume, in bytes; `None` for a filesystem without a quota.

@@ -31,7 +31,7 @@ pub fn property_name(key: &str) -> String {
 
 /// The user property that lists a dataset's ended admissions, as one digest each, newest first.
 pub const ENDED: &str = "ended";
-/// How many of the newest entries that list keeps. Almost as many pinned ones stay behind them.
+/// How many of the newest entries that list keeps. Pinned ones stay behind them, and then in `ended.1`, `ended.2` and so on.
 pub const ENDED_MAX_ENTRIES: usize = 256;
 pub const ENDED_MAX_BYTES: usize = ENDED_MAX_ENTRIES * (ENDED_DIGITS + 1) - 1;
 /// The number of hex digits in each digest.

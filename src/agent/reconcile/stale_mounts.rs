@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use super::Reconciler;
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::properties::{ENDED, WRITE_CACHE, WRITTEN_BY_HAND};
+use crate::agent::host::properties::{WRITE_CACHE, WRITTEN_BY_HAND};
 use crate::agent::host::{Host, ended};
 use crate::model::names;
 use crate::model::volume::{Admission, Volume};
@@ -27,13 +27,10 @@ impl StaleMounts {
 
     /// Notes the stale mounts that an earlier agent or `zvolt attach` has recorded in the volume's dataset.
     pub(crate) fn recall(&self, volume: &Volume, dataset: &Dataset) {
-        let has_entry = |record: &str| {
-            let is_stale = |admission| record.contains(&ended::stale_entry(admission));
-            volume.admissions().iter().any(is_stale)
-        };
+        let is_stale = |admission: &Admission| dataset.has_ended(&ended::stale_entry(admission));
         let cause = if dataset.property(WRITE_CACHE) == Some(WRITTEN_BY_HAND) {
             "was attached by hand for writing"
-        } else if dataset.property(ENDED).is_some_and(has_entry) {
+        } else if volume.admissions().iter().any(is_stale) {
             "has lost writes"
         } else {
             return;

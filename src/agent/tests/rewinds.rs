@@ -252,6 +252,10 @@ fn rule_04_the_fence_of_an_unreachable_node_outlasts_any_number_of_detaches() {
             let carry = |v: &mut Volume| unheard_fences::carry(&mut v.status, &[], 1, "");
             agent.store.volumes.change("v", carry);
         }
+        if hears_drivers && !is_replaced_first {
+            // The later nodes are unreachable too, so their entries are pinned as well.
+            agent.host.continuity.lock().unwrap().unheard.push("node1");
+        }
         for _ in 0..2 * ENDED_MAX_ENTRIES {
             give_to(&agent, &["node1"]);
             give_to(&agent, &[]);

@@ -5,6 +5,7 @@
 //! entries through crashes and moves, until the next admission has waited for them. That takes no additional write to the store.
 //! Such a node can stay away for any number of later admissions, so its entry is pinned.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::plan::ended;
@@ -13,7 +14,7 @@ use crate::agent::host::Host;
 use crate::agent::host::continuity::FenceRecord;
 use crate::agent::host::ended::pinned;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::properties::{ENDED, ENDED_DIGITS, ENDED_MAX_ENTRIES};
+use crate::agent::host::properties::ENDED_DIGITS;
 use crate::agent::reconcile::Reconciler;
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{Step, VolumeStep};
@@ -25,6 +26,8 @@ use crate::store::{Store, time};
 
 /// How long one reconcile waits for the pool.
 const WAIT_LIMIT: Duration = Duration::from_secs(10);
+/// How many entries the status carries. The message of a condition has at most 32 KiB.
+const MOST_CARRIED: usize = 2000;
 
 /// The entries that the status carries, newest first.
 fn carried(volume: &Volume) -> impl Iterator<Item = String> {
@@ -38,10 +41,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     pub(super) fn record_ended_by_status(&self, before: &Volume, after: &Volume) {
         // Where no driver can connect, every node seems unreachable. Only the controller then knows which one has not let go.
         let pins_carried = self.site.hears_drivers || before.condition(CONDITION).is_some();
+        let carried = BTreeSet::from_iter(carried(after));
+        let is_full = unheard_fences::carried(after).count() == MOST_CARRIED;
         for entry in ended::by_status(before, after) {
             let is_replaced =
                 |a: &Admission| after.is_published(a.host()) && ended::entry(a) == entry;
-            let is_unheard = pins_carried && carried(after).any(|carried| carried == entry);
+            let is_unheard = pins_carried && (is_full || carried.contains(&entry));
             let pins = is_unheard || before.admissions().iter().any(is_replaced);
             let entry = if pins { pinned(&entry) } else { entry };
             self.host.record_ended(&after.dataset(), entry);
@@ -59,14 +64,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let found = is_unused
             .then(|| self.host.dataset(&dataset).ok()?)
             .flatten();
-        let record = found.as_ref().and_then(|found| found.property(ENDED));
         for entry in carried(volume) {
             let entry = if self.site.hears_drivers {
                 pinned(&entry)
             } else {
                 entry
             };
-            if !record.is_some_and(|record| record.contains(&entry)) {
+            if !found.as_ref().is_some_and(|found| found.has_ended(&entry)) {
                 self.host.record_ended(&dataset, entry);
             }
         }
@@ -92,7 +96,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             return;
         }
         let entries = ending.iter().map(ended::entry).chain(carried(volume));
-        let entries: Vec<String> = entries.take(ENDED_MAX_ENTRIES).collect();
+        let entries: Vec<String> = entries.take(MOST_CARRIED).collect();
         unheard_fences::carry(next, &entries, volume.metadata.generation, &time::now());
     }
 }

@@ -218,15 +218,42 @@ fn slow_upgrade_an_older_agent_finds_a_pinned_fence() {
     });
 }
 
+/// The older agent does not read the later pages of the record, but leaves them alone.
+#[test]
+fn slow_upgrade_a_long_record_of_fences_outlasts_an_older_agent() {
+    let wanted = Wanted::named("pvc-fenced").fs(RAW);
+    check_restored_store(Fleet::fresh(), &wanted, |fleet| {
+        let volume = TestVolume {
+            fleet,
+            id: "pvc-fenced".into(),
+            fs_type: RAW.into(),
+        };
+        let use_and_stop = || {
+            volume.attach_and_mount("node1");
+            volume.unmount_and_detach("node1");
+            fleet.storage.stop().unwrap();
+        };
+        fill_the_record(fleet);
+        use_and_stop();
+        let earlier = EarlierDriver::install(lab(), "ab42570").unwrap();
+        fleet.storage.start().unwrap();
+        assert!(runs_on(fleet.vm("storage0")).unwrap());
+        use_and_stop();
+        drop(earlier);
+        fleet.storage.start().unwrap();
+    });
+}
+
 const DATASET: &str = "tank/csi/block/pvc-fenced";
 const RECORD: &str = "zfs.csi.randomvariable.co.uk:ended";
 const GET_RECORD: &str =
     "zfs get -Ho value zfs.csi.randomvariable.co.uk:ended tank/csi/block/pvc-fenced";
 
-/// Leaves the pool as if the volume had been detached 256 more times.
+/// Leaves the pool as if 500 more nodes had been fenced while they were unreachable.
 fn fill_the_record(fleet: &Fleet) {
     fleet.storage.stop().unwrap();
-    let fill = format!("zfs set {RECORD}=\"$(seq -s ' ' -f %012g 256) $({GET_RECORD})\" {DATASET}");
+    let fill =
+        format!("zfs set {RECORD}=\"$(seq -s ' ' -f %012g! 500) $({GET_RECORD})\" {DATASET}");
     fleet.vm("storage0").ok(&fill).unwrap();
     fleet.storage.start().unwrap();
 }

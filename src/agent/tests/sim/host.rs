@@ -11,6 +11,7 @@ use zvolt_kernel::zfs::{FlushDefect, PoolState};
 use super::{Content, ENCRYPTED_PORT, LOOP_PORT, NODE, SimHost, device, full};
 use crate::agent::host::claim::ClaimedPools;
 use crate::agent::host::dataset::{Dataset, Storage, is_deleted};
+use crate::agent::host::ended;
 use crate::agent::host::failure::{Failure, USED_HERE};
 use crate::agent::host::keys::KeyHost as _;
 use crate::agent::host::machine::{HostEvent, Machine};
@@ -19,7 +20,6 @@ use crate::agent::host::nvme::{NvmeAct, NvmeTarget};
 use crate::agent::host::pools::PoolHost;
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::agent::host::properties::{KEY, property_name};
-use crate::agent::host::real::zfs::ended_admissions;
 use crate::agent::host::zfs::{DatasetAct, Datasets, ZvolDevices};
 use crate::model::authentication::{Authentication, Method, NodeSecret};
 use crate::model::names;
@@ -449,7 +449,7 @@ impl Datasets for SimHost {
 
     fn record_ended(&self, dataset: &str, entry: String) {
         if let Some(zvol) = self.world.lock().unwrap().zvols.get_mut(dataset) {
-            ended_admissions::add_to(&mut zvol.properties, &entry);
+            ended::add_to(&mut zvol.properties, &entry);
         }
     }
 

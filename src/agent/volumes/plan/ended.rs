@@ -15,7 +15,6 @@ pub use crate::agent::host::ended::entry;
 use crate::agent::host::ended::{digest, share_entry};
 use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::nvme::NvmeAct;
-use crate::agent::host::properties::ENDED;
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::agent::volumes::status;
@@ -42,11 +41,8 @@ pub fn by_act(act: &VolumeAct) -> Option<String> {
 
 /// The admissions that are listed in the status although they have ended.
 pub fn revived(volume: &Volume, dataset: &Dataset) -> Vec<Admission> {
-    let Some(record) = dataset.property(ENDED) else {
-        return Vec::new();
-    };
     let mut admissions = volume.admissions();
-    admissions.retain(|admission| record.contains(&entry(admission)));
+    admissions.retain(|admission| dataset.has_ended(&entry(admission)));
     admissions
 }
 
@@ -64,12 +60,11 @@ pub fn exports_any(act: &NfsAct, admissions: &[Admission]) -> bool {
 /// counter was destroyed while an imported zvol kept its record.
 pub fn is_reused(volume: &Volume, seen: &ObservedVolume) -> bool {
     let dataset = seen.storage.as_ref().and_then(|s| s.dataset.as_ref());
-    let record = dataset.and_then(|dataset| dataset.property(ENDED));
     let joins_readers = |new: &NamespaceAdmission| {
         is_for_readers(new) && volume.namespaces().iter().any(|old| old.nsid == new.nsid)
     };
     let mut new = seen.export.pending.iter().filter(|a| !joins_readers(a));
-    record.is_some_and(|record| new.any(|a| record.contains(&digest(&a.target_nqn, a.nsid))))
+    dataset.is_some_and(|dataset| new.any(|a| dataset.has_ended(&digest(&a.target_nqn, a.nsid))))
 }
 
 /// The namespaces that must not be exported again. Read-only namespaces are exempt, because they reject writes.

@@ -17,10 +17,11 @@ use super::{Disks, State};
 use crate::agent::host::aside::{ASIDE, Aside, Cause};
 use crate::agent::host::copies::{HoldGuard, ZfsCalls};
 use crate::agent::host::copy_record::Role;
+use crate::agent::host::ended;
 use crate::agent::host::machine::HostEvent;
-use crate::agent::host::properties::{ENDED, property_name};
+use crate::agent::host::properties::property_name;
 use crate::agent::host::real::nvme::namespace_ids::Counters;
-use crate::agent::host::real::zfs::ended_admissions::{Batch, Records, prepend};
+use crate::agent::host::real::zfs::ended_admissions::{Batch, Records};
 use crate::model::names;
 use crate::ops::{Locked as _, clock};
 use crate::tests::simulation::{safety, trash};
@@ -225,16 +226,13 @@ impl Records for Disks {
     fn write(&self, pool: &str, batch: &Batch) -> Result<(), Error> {
         drop(self.look(pool)?);
         let mut state = self.when_ready(pool, None)?;
-        let property = property_name(ENDED);
         for (dataset, words) in batch {
             if state.pool.exists(dataset) {
-                let mut record = state
-                    .pool
-                    .local(dataset, &property)
-                    .unwrap_or_default()
-                    .to_owned();
-                prepend(&mut record, words);
-                state.apply(&Change::set(dataset, &property, &record))?;
+                let old = state.pool.properties(dataset)?.own;
+                let mut changed = old.clone();
+                ended::add_to(&mut changed, words);
+                changed.retain(|name, value| old.get(name) != Some(value));
+                state.apply(&Change::Set(dataset.clone(), changed))?;
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Records ended admissions in a user property of each dataset. `volumes::plan::ended` explains why.
+//! Records ended admissions in user properties of each dataset. `volumes::plan::ended` explains why.
 //!
 //! A write waits for a transaction group, which must not delay a pod that moves. So one background thread for each pool does the writes,
 //! and observations include the entries that are not written yet.
@@ -8,10 +8,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use zvolt_kernel::zfs::{self, PIN, Properties, Zfs};
+use zvolt_kernel::zfs::{self, Properties, Zfs};
 
 use crate::agent::host::continuity::FenceRecord;
 use crate::agent::host::dataset::pool_of;
+use crate::agent::host::ended;
 use crate::agent::host::properties::{ENDED, ENDED_MAX_BYTES, property_name};
 use crate::ops::{Locked as _, clock, threads};
 
@@ -114,7 +115,7 @@ impl EndedAdmissions {
     pub(crate) fn complete(&self, dataset: &str, properties: &mut Properties) {
         let state = self.state.locked();
         for (_, word) in state.recent.iter().filter(|(of, _)| of == dataset) {
-            add_to(properties, word);
+            ended::add_to(properties, word);
         }
     }
 
@@ -180,8 +181,12 @@ impl EndedAdmissions {
         let mut has_warned = false;
         while let Some(entries) = self.next_entries(pool) {
             let mut batch = Batch::new();
-            for (dataset, word) in &entries {
-                prepend(batch.entry(dataset.clone()).or_default(), word);
+            for (dataset, word) in entries.iter().rev() {
+                let append = |text: &mut String| text.extend([" ", word]);
+                batch
+                    .entry(dataset.clone())
+                    .and_modify(append)
+                    .or_insert_with(|| word.clone());
             }
             let outcome = self.records.write(pool, &batch);
             if let Err(error) = &outcome
@@ -220,27 +225,6 @@ impl EndedAdmissions {
         self.changed.notify_all();
         None
     }
-}
-
-/// Adds a word to the record in a dataset's `properties`.
-pub(crate) fn add_to(properties: &mut Properties, word: &str) {
-    prepend(properties.entry(property_name(ENDED)).or_default(), word);
-}
-
-/// Does in memory what `Zfs::prepend_to_lists` does in the pool.
-pub(crate) fn prepend(record: &mut String, words: &str) {
-    if record.contains(words) {
-        return;
-    }
-    let mut kept = String::new();
-    for word in words.split_whitespace().chain(record.split_whitespace()) {
-        let is_pinned = word.ends_with(PIN) && kept.len() + word.len() <= 2 * ENDED_MAX_BYTES;
-        if kept.len() < ENDED_MAX_BYTES || is_pinned {
-            kept.extend([word, " "]);
-        }
-    }
-    kept.pop();
-    *record = kept;
 }
 
 #[cfg(test)]
