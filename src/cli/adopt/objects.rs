@@ -62,7 +62,12 @@ impl Adopter {
             None => Action::Write(None, Box::new(volume.clone())),
             Some(stored) => self.compare_volumes(backing, volume, stored),
         };
-        self.converge(volumes, &volume.metadata.name, compare).await
+        let name = &volume.metadata.name;
+        let outcome = self.converge(volumes, name, compare).await?;
+        if outcome.state == State::Adopted {
+            mark(volumes, name).await?;
+        }
+        Ok(outcome)
     }
 
     /// Brings the Snapshot object in line with `snapshot`, which was read from the pools.
@@ -292,6 +297,23 @@ fn compare_snapshots(snapshot: &Snapshot, stored: &Snapshot) -> Action<Snapshot>
     }
 }
 
+/// Guards the data of an adopted Volume, which the controller would take for one from before an upgrade. The status comes first: an agent
+/// that found the mark without it would serve the volume without its nodes.
+async fn mark(volumes: &impl Objects<Volume>, name: &str) -> Result<(), store::Error> {
+    let is_unmarked = |v: &Volume| v.metadata.annotations.had_data.is_none() && !v.is_deleting();
+    for _ in 0..MAX_ATTEMPTS {
+        let Some(mut volume) = volumes.get(name).await?.filter(is_unmarked) else {
+            return Ok(());
+        };
+        volume.metadata.annotations.had_data = volume.status.device_guid.clone();
+        match volumes.annotate(volume).await {
+            Err(store::Error::Conflict(..)) => {}
+            written => return written.map(drop),
+        }
+    }
+    Err(store::Error::Conflict(Volume::KIND, name.to_owned()))
+}
+
 /// Writes the status before the spec. If this is interrupted in between, the spec still differs from the pool, so the
 /// next run finds the object and finishes it.
 async fn write<T: Object>(
@@ -382,6 +404,7 @@ mod tests {
             assert_eq!(adopt(&store, adopter, &backing).await.state, state);
         }
         let (written, volume) = (stored(&store).await, backing.volume.unwrap());
+        assert!(written.metadata.guards_data(true));
         assert_eq!((written.spec, written.status), (volume.spec, volume.status));
     }
 

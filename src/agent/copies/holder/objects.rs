@@ -7,6 +7,7 @@ use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::snapshots::{restore_size, user_property};
 use crate::agent::snapshots::record::Record;
+use crate::model::marks::{Annotations, YES};
 use crate::model::names;
 use crate::model::object::{Metadata, Object};
 use crate::model::snapshot::{
@@ -87,6 +88,10 @@ fn object_for(volume: &Volume, pool: &PoolState, snapshot: &zfs::Snapshot) -> Op
         metadata: Metadata {
             name: user_property(snapshot, "handle")?.to_owned(),
             finalizers: vec![FINALIZER.to_owned()],
+            annotations: Annotations {
+                had_data: Some(YES.to_owned()),
+                ..Annotations::default()
+            },
             ..Metadata::default()
         },
         spec: SnapshotSpec {
