@@ -79,28 +79,21 @@ const PREPEND: &CStr = c"
         return kept, rest
     end
     local function overflow(dataset, entries)
-        local number = 0
-        while #entries > 0 do
+        local number, done = 0, 0
+        while done < #entries do
             number = number + 1
             local name = property .. '.' .. number
             local old = own(dataset, name)
-            local page, rest = old, {}
-            for _, entry in ipairs(entries) do
-                if page == '' then
-                    page = entry
-                elseif not string.find(page, entry, 1, true) then
-                    if #page + #entry < 2 * limit then
-                        page = page .. ' ' .. entry
-                    else
-                        rest[#rest + 1] = entry
-                    end
-                end
+            local page, size, first = {old ~= '' and old or nil}, #old, done + 1
+            while done < #entries and (size == 0 or size + #entries[done + 1] < 2 * limit) do
+                done = done + 1
+                size = size + #entries[done] + (size == 0 and 0 or 1)
+                page[#page + 1] = entries[done]
             end
-            local errno = page == old and 0 or zfs.sync.set_prop(dataset, name, page)
+            local errno = done < first and 0 or zfs.sync.set_prop(dataset, name, table.concat(page, ' '))
             if errno ~= 0 then
                 return errno
             end
-            entries = rest
         end
         return 0
     end

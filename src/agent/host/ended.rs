@@ -60,10 +60,12 @@ pub fn add_to(properties: &mut Properties, entries: &str) {
         if kept.len() < ENDED_MAX_BYTES {
             append(&mut kept, entry);
         } else if entry.ends_with(PIN) && !append(&mut kept, entry) {
-            (1..=u32::MAX).any(|number| {
+            for number in 1.. {
                 let page = properties.entry(format!("{first}.{number}")).or_default();
-                page.contains(entry) || append(page, entry)
-            });
+                if append(page, entry) {
+                    break;
+                }
+            }
         }
     }
     properties.insert(first, kept);
@@ -71,7 +73,7 @@ pub fn add_to(properties: &mut Properties, entries: &str) {
 
 /// Returns false if the page is full.
 fn append(page: &mut String, entry: &str) -> bool {
-    if page.len() + entry.len() >= 2 * ENDED_MAX_BYTES {
+    if !page.is_empty() && page.len() + entry.len() >= 2 * ENDED_MAX_BYTES {
         return false;
     }
     if !page.is_empty() {

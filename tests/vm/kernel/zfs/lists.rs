@@ -33,11 +33,11 @@ fn a_list_keeps_its_newest_and_its_pinned_entries_and_inherits_none() {
     prepend(&[(&one, "m l k")]);
     assert_eq!(get(&one, PROPERTY), "m l k g!");
     let page = |number| get(&one, &format!("{PROPERTY}.{number}"));
-    assert_eq!(page(1), "e! f!");
+    assert_eq!(page(1), "f! e!");
 
-    prepend(&[(&one, "s r q p! e! o! n!")]);
+    prepend(&[(&one, "s r q p! o! n!")]);
     assert_eq!(get(&one, PROPERTY), "s r q p!");
-    assert_eq!([page(1), page(2)], ["e! f! o!", "n! g!"]);
+    assert_eq!([page(1), page(2)], ["f! e! o!", "n! g!"]);
 }
 
 #[test]
