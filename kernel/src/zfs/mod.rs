@@ -73,7 +73,7 @@ pub use import::{Label, LastHost, host_id};
 pub use keys::{Encryption, KeyUser, WrappingKey};
 pub use lists::PIN;
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};
-pub use progress::{ZvolThreads, unwritten_group};
+pub use progress::{ZvolThreads, newest_group, unwritten_group};
 pub use records::{Record, Records, ZVOL_DATA};
 pub use rewinds::{Counts, DebugLog, HistorySearch, Rewinds};
 pub use snapshot::{Destroy, Snapshot, SnapshotAndClones};

@@ -19,18 +19,32 @@ const REGION_BYTES: u64 = 1 << 29;
 /// The number of the oldest transaction group that is closed and not yet on the pool's disks. `None` if there is none, or if ZFS keeps no
 /// history of them (`zfs_txg_history=0`).
 pub fn unwritten_group(proc: &Path, pool: &str) -> Option<u64> {
-    let folder = proc.join("spl/kstat/zfs").join(check_name(pool).ok()?);
-    let mut text = String::with_capacity(1 << 14);
-    io::Read::read_to_string(&mut File::open(folder.join("txgs")).ok()?, &mut text).ok()?;
-    let newest_first = text.lines().rev().filter_map(|line| {
-        let mut fields = line.split_ascii_whitespace();
-        Some((fields.next()?.parse::<u64>().ok()?, fields.nth(1)?))
-    });
-    newest_first
+    newest_first(&read_groups(proc, pool)?)
         .take_while(|(_, state)| *state != "C")
         .filter(|(_, state)| matches!(*state, "Q" | "W" | "S"))
         .map(|(number, _)| number)
         .min()
+}
+
+/// The number of the newest transaction group; `None` if ZFS keeps no history of them.
+pub fn newest_group(proc: &Path, pool: &str) -> Option<u64> {
+    let (number, _) = newest_first(&read_groups(proc, pool)?).next()?;
+    Some(number)
+}
+
+fn read_groups(proc: &Path, pool: &str) -> Option<String> {
+    let folder = proc.join("spl/kstat/zfs").join(check_name(pool).ok()?);
+    let mut text = String::with_capacity(1 << 14);
+    io::Read::read_to_string(&mut File::open(folder.join("txgs")).ok()?, &mut text).ok()?;
+    Some(text)
+}
+
+/// The number and the state of each group.
+fn newest_first(groups: &str) -> impl Iterator<Item = (u64, &str)> {
+    groups.lines().rev().filter_map(|line| {
+        let mut fields = line.split_ascii_whitespace();
+        Some((fields.next()?.parse().ok()?, fields.nth(1)?))
+    })
 }
 
 /// How the module `zfs` has divided its threads for zvols.
@@ -151,10 +165,10 @@ mod tests {
         let proc = tempfile::tempdir().unwrap();
         let folder = proc.path().join("spl/kstat/zfs/tank");
         fs::create_dir_all(&folder).unwrap();
-        for (rows, expected) in [
-            ("5 1 C 0\n6 2 O 0", None),
-            ("5 1 C 0\n6 2 S 0\n7 3 W 0\n8 4 O 0", Some(6)),
-            ("", None),
+        for (rows, expected, newest) in [
+            ("5 1 C 0\n6 2 O 0", None, Some(6)),
+            ("5 1 C 0\n6 2 S 0\n7 3 W 0\n8 4 O 0", Some(6), Some(8)),
+            ("", None, None),
         ] {
             fs::write(
                 folder.join("txgs"),
@@ -162,6 +176,7 @@ mod tests {
             )
             .unwrap();
             assert_eq!(unwritten_group(proc.path(), "tank"), expected);
+            assert_eq!(newest_group(proc.path(), "tank"), newest);
         }
     }
 }

@@ -305,9 +305,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             .finish(Instant::now(), pools.as_deref().ok());
         self.cache_modes
             .send_replace(count_cache_modes(self.volumes.all()));
+        let may_rise = self.reconciler.progress.take_report_request();
         // Healing may wait for free space.
-        if self.reconciler.progress.take_put_off() || self.volumes.all().any(Volume::has_dead_mount)
-        {
+        if may_rise || self.volumes.all().any(Volume::has_dead_mount) {
             self.report_within(report_schedule::PERIOD);
         }
         let usable: Vec<String> = match pools {

@@ -54,6 +54,8 @@ pub trait Continuity {
     fn read_progress(&self, pool: &str) -> Result<Option<u64>, Failure>;
     /// Writes that counter, and waits without a limit until it is on disk. Fails instead if the pool is seen to hang.
     fn write_progress(&self, pool: &str, count: u64) -> Result<(), Failure>;
+    /// Waits, for some seconds at most, until the pool begins to write the transaction group that is open now.
+    fn await_next_group(&self, pool: &str);
     /// What is known to have been taken back in the pool since that counter was last written.
     fn rewinds(&self, pool: &str, guid: u64, counts: Counts) -> Result<Rewinds, Failure>;
     /// Lets later searches for rewinds skip the pool's history up to now. This can take long the first time.

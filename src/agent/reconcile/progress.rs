@@ -58,8 +58,8 @@ struct Known {
     /// How many bytes the pool had written when that rise ended. They include its own, so an idle pool stays idle.
     counted_bytes: u64,
     is_rising: bool,
-    /// Whether the last report has seen writes whose rise had to wait.
-    is_put_off: bool,
+    /// Whether the last report has found the pool in use, so that the next one has to come soon.
+    needs_report: bool,
     /// Namespace IDs below this one may have been assigned twice.
     lowest_namespace_id: u32,
 }
@@ -67,12 +67,10 @@ struct Known {
 impl Known {
     /// Returns whether it is time to write the next count.
     fn begin_rise(&mut self, written_bytes: u64, now: Instant) -> bool {
-        let was_written = written_bytes != self.counted_bytes;
-        let is_due = self
-            .last_rise
-            .is_none_or(|at| was_written && now >= at + RISE_PAUSE);
-        if !is_due || self.is_rising || !self.is_checked {
-            self.is_put_off = was_written;
+        let is_pausing = self.last_rise.is_some_and(|at| now < at + RISE_PAUSE);
+        let is_due = self.last_rise.is_none() || written_bytes != self.counted_bytes;
+        self.needs_report = is_due || is_pausing || self.is_rising;
+        if !is_due || is_pausing || self.is_rising || !self.is_checked {
             return false;
         }
         self.is_rising = true;
@@ -105,13 +103,13 @@ impl Progress {
         }
     }
 
-    /// Whether the last report has put off a rise, and so needs another one soon. It says that only once.
-    pub(crate) fn take_put_off(&self) -> bool {
+    /// Whether the last report has found a pool whose counter may soon have to rise. It says that only once.
+    pub(crate) fn take_report_request(&self) -> bool {
         let mut pools = self.pools.locked();
-        let put_off = pools
+        let requests = pools
             .values_mut()
-            .map(|known| mem::take(&mut known.is_put_off));
-        put_off.fold(false, BitOr::bitor)
+            .map(|known| mem::take(&mut known.needs_report));
+        requests.fold(false, BitOr::bitor)
     }
 
     /// Notes that the events up to the write of this count were handled. After a gap in them, only a check can say that.
@@ -339,11 +337,17 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         self.check_progress(pool, guid)?;
         let activity = self.host.activity(pool)?;
         let count = self.progress.with(guid, |known| known.written);
-        let begin = |known: &mut Known| known.begin_rise(activity.written, clock::now());
-        if self.progress.with(guid, begin) {
+        let begin = |known: &mut Known| {
+            let is_requested = known.last_rise.is_none();
+            known
+                .begin_rise(activity.written, clock::now())
+                .then_some(is_requested)
+        };
+        if let Some(is_requested) = self.progress.with(guid, begin) {
             let this = self.clone();
             let pool = pool.to_owned();
-            if let Err(error) = threads::spawn("pool-progress", move || this.rise(&pool, guid)) {
+            let rise = move || this.rise(&pool, guid, is_requested);
+            if let Err(error) = threads::spawn("pool-progress", rise) {
                 self.progress.with(guid, |known| known.is_rising = false);
                 return Err(Failure::kernel(error));
             }
@@ -356,8 +360,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         })
     }
 
-    fn rise(&self, pool: &str, guid: u64) {
-        let entered = self.pool_gates.enter(pool);
+    fn rise(&self, pool: &str, guid: u64, is_requested: bool) {
+        // If the disks have just begun to hang, the volumes' writes run into that first, and ours is not sent.
+        let may_write = is_requested || {
+            self.host.await_next_group(pool);
+            self.progress.with(guid, |known| known.is_checked)
+        };
+        let entered = may_write.then(|| self.pool_gates.enter(pool)).flatten();
         let written = entered
             .as_ref()
             .and_then(|_| self.try_next_count(pool, guid, 0));
@@ -408,16 +417,17 @@ mod tests {
         let begin = |bytes, pauses| {
             let now = start + pauses * RISE_PAUSE;
             let has_begun = progress.with(1, |known| known.begin_rise(bytes, now));
-            (has_begun, progress.take_put_off())
+            (has_begun, progress.take_report_request())
         };
         progress.with(1, |known| known.is_checked = true);
-        assert_eq!(begin(0, 0), (true, false));
+        assert_eq!(begin(0, 0), (true, true), "the rise may fail");
         assert_eq!(begin(512, 1), (false, true), "the pool hangs");
         progress.with(1, |known| known.is_rising = false);
+        assert_eq!(begin(0, 0), (false, true), "more writes may follow");
         assert_eq!(begin(0, 100), (false, false));
         assert_eq!(begin(512, 0), (false, true));
-        assert!(!progress.take_put_off());
-        assert_eq!(begin(512, 1), (true, false));
+        assert!(!progress.take_report_request());
+        assert_eq!(begin(512, 1), (true, true));
     }
 
     #[test]

@@ -143,12 +143,8 @@ pub(super) fn is_write(event: &Value) -> bool {
 fn a_publish_writes_to_the_api_twice() {
     let cluster = Cluster::fresh();
     let volume = cluster.create("pvc-writes");
-    let settle = Duration::from_secs(3);
-    thread::sleep(settle);
-    let before = api_requests(&cluster);
-    volume.attach("node0").unwrap();
-    thread::sleep(settle);
-    let all = api_requests(&cluster);
+    let [before, all] =
+        requests_around_a_publish(&cluster, || drop(volume.attach("node0").unwrap()));
     assert_eq!(
         count_event_requests(&all),
         count_event_requests(&before),
@@ -189,14 +185,37 @@ fn a_publish_writes_to_the_api_twice() {
     cluster.assert_clean();
 }
 
+fn pool_counter(cluster: &Cluster) -> String {
+    let get = "zfs get -Ho value zfs.csi.randomvariable.co.uk:progress tank/csi";
+    cluster.agent.vm().ok(get).unwrap()
+}
+
+/// The requests before and after a publish, including its aftermath. The report of the pool's counter goes by the clock, and is left out.
+pub(super) fn requests_around_a_publish(
+    cluster: &Cluster,
+    publish: impl FnOnce(),
+) -> [Vec<Value>; 2] {
+    let settle = Duration::from_secs(3);
+    let counter = pool_counter(cluster);
+    thread::sleep(settle);
+    let before = api_requests(cluster);
+    publish();
+    thread::sleep(settle);
+    let mut both = [before, api_requests(cluster)];
+    if pool_counter(cluster) != counter {
+        for requests in &mut both {
+            requests.retain(|request| request["objectRef"]["resource"] != "storagenodes");
+        }
+    }
+    both
+}
+
 /// The agent reports the last writes to its pool within a minute and a half.
 pub(super) fn wait_until_writes_are_reported(cluster: &Cluster) {
-    let get = "zfs get -Ho value zfs.csi.randomvariable.co.uk:progress tank/csi";
-    let count = || cluster.agent.vm().ok(get).unwrap();
-    let mut last = (count(), Instant::now());
+    let mut last = (pool_counter(cluster), Instant::now());
     let wait = Wait::seconds(300).every_ms(5000);
     wait.until("the counter of the pool rests", || {
-        let now = count();
+        let now = pool_counter(cluster);
         if now != last.0 {
             last = (now, Instant::now());
         }

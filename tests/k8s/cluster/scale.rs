@@ -15,7 +15,7 @@ use zvolt_lab::wait::{Wait, accept};
 use zvolt_proto::csi;
 
 use super::fixture::{Cluster, Controller, agent_on, install_kubeconfig};
-use super::life::{api_requests, is_write, wait_until_writes_are_reported};
+use super::life::{is_write, requests_around_a_publish, wait_until_writes_are_reported};
 use crate::plane::plane;
 use crate::print_uncaptured;
 
@@ -280,21 +280,15 @@ fn a_thousand_volumes_cost_no_requests_and_little_memory() {
     scrub(empty_host).unwrap();
 
     let volume = cluster.volume(&volume_name(7));
-    let before: usize = api_requests(&cluster)
-        .iter()
-        .filter(|e| is_write(e))
-        .count();
-    let begin = Instant::now();
-    volume.attach("node0").unwrap();
-    print_uncaptured(&format!("one more is published in {:.1?}", begin.elapsed()));
-    thread::sleep(Duration::from_secs(3));
-    let writes = api_requests(&cluster)
-        .iter()
-        .filter(|e| is_write(e))
-        .count()
-        - before;
+    let requests = requests_around_a_publish(&cluster, || {
+        let begin = Instant::now();
+        volume.attach("node0").unwrap();
+        print_uncaptured(&format!("one more is published in {:.1?}", begin.elapsed()));
+    });
+    let [before, after] = requests.map(|all| all.iter().filter(|e| is_write(e)).count());
     assert_eq!(
-        writes, 2,
+        after - before,
+        2,
         "one write of the controller, and one of the agent"
     );
     volume.detach("node0");

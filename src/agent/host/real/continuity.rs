@@ -42,6 +42,10 @@ impl Continuity for KernelHost {
         Ok(())
     }
 
+    fn await_next_group(&self, pool: &str) {
+        await_change(|| zfs::newest_group(Path::new("/proc"), pool));
+    }
+
     fn rewinds(&self, pool: &str, guid: u64, counts: Counts) -> Result<Rewinds, Failure> {
         let (container, property) = (names::container(pool), property_name(PROGRESS));
         let log = DebugLog::since_set(Path::new("/proc"), &container, &property, counts);
@@ -145,23 +149,30 @@ impl KernelHost {
 
 /// Fails if the pool does not finish the transaction group that it is writing. No signal ends a write to a hung pool, so this process
 /// could not be restarted, and the host's other pools would be left without an agent.
+fn await_unwritten_group(pool: &str) -> Result<(), Failure> {
+    if await_change(|| zfs::unwritten_group(Path::new("/proc"), pool)) {
+        return Ok(());
+    }
+    Err(Failure::kernel(format!(
+        "pool {pool} does not finish its writes: see zpool status {pool}"
+    )))
+}
+
+/// Waits until `group` returns another transaction group, or none. Returns false if the time is up first.
 #[expect(
     clippy::disallowed_methods,
-    reason = "no event says that a transaction group is on disk"
+    reason = "no event says that a transaction group has advanced"
 )]
-fn await_unwritten_group(pool: &str) -> Result<(), Failure> {
-    let unwritten = || zfs::unwritten_group(Path::new("/proc"), pool);
+fn await_change(group: impl Fn() -> Option<u64>) -> bool {
     let deadline = Instant::now() + GROUP_LIMIT;
-    let first = unwritten();
-    while first.is_some() && unwritten() == first {
+    let first = group();
+    while first.is_some() && group() == first {
         if Instant::now() >= deadline {
-            return Err(Failure::kernel(format!(
-                "pool {pool} does not finish its writes: see zpool status {pool}"
-            )));
+            return false;
         }
         thread::sleep(GROUP_PAUSE);
     }
-    Ok(())
+    true
 }
 
 fn log_devices(vdevs: &[Vdev]) -> LogDevices {

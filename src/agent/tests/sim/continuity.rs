@@ -47,6 +47,8 @@ impl Continuity for SimHost {
         Ok(())
     }
 
+    fn await_next_group(&self, _pool: &str) {}
+
     fn rewinds(&self, _pool: &str, _guid: u64, counts: Counts) -> Result<Rewinds, Failure> {
         self.run_check();
         let continuity = self.continuity.lock().unwrap();

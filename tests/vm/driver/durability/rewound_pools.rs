@@ -8,7 +8,7 @@ use zvolt_lab::Vm;
 use zvolt_lab::durability::{Case, Writer};
 use zvolt_lab::fleet::{STORE, scrub};
 use zvolt_lab::orchestrator::Wanted;
-use zvolt_lab::wait::Wait;
+use zvolt_lab::wait::{Wait, accept};
 
 use super::rewinds::{PATIENCE, wait_for_loss, write_to};
 use super::{Outage, health, volume_of};
@@ -203,6 +203,18 @@ fn slow_rule_14_reverted_disks_are_noticed_by_a_single_lost_write() {
     let _pools = FilePools::create(storage, &["quiet"]);
     let wanted = Wanted::named("quiet").fs(RAW).parameter("pool", "quiet");
     fleet.create(&wanted).attach_and_mount("node0");
+    let case = Case::new(RAW, "", "pooled");
+    // A program that writes now and then.
+    for _ in 0..4 {
+        let before = storage.ok(&count("quiet")).unwrap();
+        let wait = Wait::seconds(120).every_ms(20_000);
+        wait.until("the counter rises", || {
+            let now = storage.ok(&count("quiet")).unwrap();
+            write_to(&volume_of(&fleet, case, "quiet")).unwrap();
+            accept(now, |now| *now != before)
+        });
+    }
+
     // A new dataset makes the agent look at all pools within 30 s.
     let look = "zfs create tank/look && zfs destroy tank/look";
     let count_after = |seconds| {
@@ -216,7 +228,6 @@ fn slow_rule_14_reverted_disks_are_noticed_by_a_single_lost_write() {
     let files = "/var/tmp/rewinds";
     let save = format!("mkdir {files}/old && cp --sparse=always {files}/quiet* {files}/old");
     storage.ok(&save).unwrap();
-    let case = Case::new(RAW, "", "pooled");
     write_to(&volume_of(&fleet, case, "quiet")).unwrap();
     storage.ok(look).unwrap();
     let wait = Wait::seconds(120).every_ms(2000);

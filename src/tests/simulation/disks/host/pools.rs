@@ -92,6 +92,8 @@ impl Continuity for SimHost {
     }
 
     /// A simulated pool goes back by its disks, of which its host sees nothing.
+    fn await_next_group(&self, _pool: &str) {}
+
     fn rewinds(&self, _pool: &str, _guid: u64, _counts: Counts) -> Result<Rewinds, Failure> {
         Ok(Rewinds::default())
     }
