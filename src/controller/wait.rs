@@ -265,7 +265,7 @@ async fn delete_with_data<T: Reconciled>(
     }
     let mut meant = object.clone();
     meant.metadata_mut().annotations.destroy_data = Some(YES.to_owned());
-    objects.delete(&objects.annotate(meant).await?).await
+    objects.annotate_and_delete(meant).await
 }
 
 fn timed_out<T: Reconciled>(object: Option<&T>, what: &str) -> Error {

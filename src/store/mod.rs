@@ -208,6 +208,10 @@ pub trait Objects<T: Object>: Send + Sync + 'static {
     /// was based on the newest state. Succeeds if deletion was already requested; `NotFound` if there is no such
     /// object.
     fn delete(&self, object: &T) -> impl Future<Output = Result<(), Error>> + Send;
+    /// Does both of these, in one write if the store can.
+    fn annotate_and_delete(&self, object: T) -> impl Future<Output = Result<(), Error>> + Send {
+        async { self.delete(&self.annotate(object).await?).await }
+    }
     /// Watches all objects (`None`) or one, from now on. A state that cannot be parsed is reported and skipped.
     fn watch(&self, name: Option<&str>) -> Watch<T>;
     /// Like a watch of all objects, but may leave out the changes of those whose `spec.ownerNode` is another host. An object that goes to

@@ -297,6 +297,19 @@ impl<T: Object> Objects<T> for DirObjects<T> {
         .await
     }
 
+    async fn annotate_and_delete(&self, object: T) -> Result<(), Error> {
+        check_name(&object.metadata().name)?;
+        self.blocking(move |files| {
+            update(files, &object, |now, wanted| {
+                let metadata = now.metadata_mut();
+                metadata.annotations = wanted.metadata().annotations.clone();
+                metadata.deletion_timestamp.get_or_insert_with(time::now);
+            })
+            .map(drop)
+        })
+        .await
+    }
+
     fn watch(&self, name: Option<&str>) -> Watch<T> {
         self.watch.watch(name)
     }

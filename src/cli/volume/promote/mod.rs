@@ -232,7 +232,7 @@ impl<S: Store> Promotion<'_, S> {
             let mut volume = volumes.update_spec(volume).await?;
             // The chart's policy lets no Volume go without this.
             volume.metadata.annotations.destroy_data = Some(YES.into());
-            Ok(volumes.delete(&volumes.annotate(volume).await?).await?)
+            Ok(volumes.annotate_and_delete(volume).await?)
         })
         .await
     }
