@@ -64,7 +64,7 @@ impl Adopter {
         };
         let name = &volume.metadata.name;
         let outcome = self.converge(volumes, name, compare).await?;
-        if outcome.state == State::Adopted {
+        if self.may_write && outcome.state != State::Refused {
             mark(volumes, name).await?;
         }
         Ok(outcome)
@@ -300,7 +300,8 @@ fn compare_snapshots(snapshot: &Snapshot, stored: &Snapshot) -> Action<Snapshot>
 /// Guards the data of an adopted Volume, which the controller would take for one from before an upgrade. The status comes first: an agent
 /// that found the mark without it would serve the volume without its nodes.
 async fn mark(volumes: &impl Objects<Volume>, name: &str) -> Result<(), store::Error> {
-    let is_unmarked = |v: &Volume| v.metadata.annotations.had_data.is_none() && !v.is_deleting();
+    let is_unmarked =
+        |v: &Volume| v.status.was_ready && !v.is_deleting() && !v.metadata.guards_data(true);
     for _ in 0..MAX_ATTEMPTS {
         let Some(mut volume) = volumes.get(name).await?.filter(is_unmarked) else {
             return Ok(());
@@ -419,7 +420,15 @@ mod tests {
         assert!(!stored(&store).await.status.was_ready);
         backing.uid = Some("lost".into());
         assert_eq!(adopt(&store, WRITE, &backing).await.state, State::Adopted);
-        assert!(stored(&store).await.status.was_ready);
+        let mut unmarked = stored(&store).await;
+        assert!(unmarked.status.was_ready);
+
+        unmarked.metadata.annotations.had_data = None;
+        store.volumes().annotate(unmarked).await.unwrap();
+        for adopter in [DRY_RUN, WRITE] {
+            assert_eq!(adopt(&store, adopter, &backing).await.state, State::Known);
+            assert_eq!(stored(&store).await.metadata.had_data(), adopter.may_write);
+        }
     }
 
     /// CreateVolume takes back the object of a volume whose name a dataset has, again and again.
