@@ -12,10 +12,11 @@ use crate::agent::host::properties::{
 };
 use crate::agent::reconcile::progress::JUMP;
 use crate::agent::volumes::plan::ended;
+use crate::model::access::AccessMode;
 use crate::model::storage_node::PoolProgress;
 use crate::model::unheard_fences;
-use crate::model::volume::AttachMode;
 use crate::model::volume::copies::{MovePhase, MoveStatus};
+use crate::model::volume::{AttachMode, MappedInitiator};
 use crate::model::write_cache::{LOST_CONDITION, STALE_CONDITION};
 
 /// Cuts the power of a host that has reported the count 5. Its pool comes back with this count and these log devices.
@@ -221,6 +222,44 @@ fn rule_04_the_fence_of_an_unreachable_node_is_recorded_before_the_next_admissio
         assert!(current(&agent).is_published(&names::host_nqn(next)));
         assert!(current(&agent).condition("FencedUnheard").is_none());
 
+        agent.store.volumes.change("v", |v| v.status = backup);
+        start_again(&mut agent);
+        assert!(!exported(&agent.host).contains(&old.nsid));
+    }
+}
+
+#[test]
+fn rule_04_the_next_agent_records_a_fence_although_the_other_writers_have_left() {
+    for is_other_fenced in [false, true] {
+        let mut agent = published("", AttachMode::Pooled);
+        let old = admission(&agent);
+        let share_among = |nodes: &[&str]| {
+            let writer = |node: &&str| MappedInitiator {
+                access_mode: AccessMode::MultiNodeMultiWriter,
+                ..initiator(node)
+            };
+            let mapped = Vec::from_iter(nodes.iter().map(writer));
+            agent
+                .store
+                .volumes
+                .change("v", |v| v.status.mapped_initiators = mapped);
+        };
+        share_among(&["node0", "node1"]);
+        agent.reconcile::<Volume>("v");
+        let backup = current(&agent).status;
+        assert_eq!(backup.published_initiators.len(), 2);
+        agent.host.continuity.lock().unwrap().unheard = vec!["node0"];
+        share_among(&["node1"]);
+        agent.reconcile::<Volume>("v");
+        share_among(&[]);
+        if is_other_fenced {
+            agent.reconcile::<Volume>("v");
+        }
+        // The agent dies before the pool has written the record.
+        for zvol in agent.host.world.lock().unwrap().zvols.values_mut() {
+            zvol.properties.remove(&property_name(ENDED));
+        }
+        start_again(&mut agent);
         agent.store.volumes.change("v", |v| v.status = backup);
         start_again(&mut agent);
         assert!(!exported(&agent.host).contains(&old.nsid));

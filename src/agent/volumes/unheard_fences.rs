@@ -53,14 +53,17 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
     }
 
-    /// Has the carried entries written, if nodes use the volume or are about to. An earlier agent may have died before it could.
+    /// Has the carried entries written. An earlier agent may have died before it could.
     pub(super) fn record_unheard_fences(&self, volume: &Volume) {
-        if volume.status.mapped_initiators.is_empty() || volume.condition(CONDITION).is_none() {
+        let is_unused = volume.status.published_initiators.is_empty();
+        // Where no driver can connect, every detached volume has the condition. Reading them all would slow down the agent's start.
+        let can_wait =
+            is_unused && volume.status.mapped_initiators.is_empty() && !self.site.hears_drivers;
+        if can_wait || volume.condition(CONDITION).is_none() {
             return;
         }
         // A second write would delay the admission. But the pool may hang, so we ask it only if no fence can be due.
         let dataset = volume.dataset();
-        let is_unused = volume.status.published_initiators.is_empty();
         let found = is_unused
             .then(|| self.host.dataset(&dataset).ok()?)
             .flatten();
