@@ -229,10 +229,10 @@ impl<S: Store, H: Host> Agent<S, H> {
         mut stop: watch::Receiver<bool>,
     ) -> Result<(), Error> {
         let (event_sender, host_events) = mpsc::unbounded_channel();
-        self.host.send_events_to(event_sender);
+        self.host.send_events_to(event_sender.clone());
         // This does not wait for the store, because an earlier agent may have left zvols held back.
         if let Some(shared) = &self.shared_threads {
-            shared.backlogs.watch().map_err(Failure::from)?;
+            shared.backlogs.watch(event_sender).map_err(Failure::from)?;
         }
         let controller_range = tokio::select! {
             chosen = controller_range::choose(self.store.storage_nodes(), &self.config.node_name) => chosen?,

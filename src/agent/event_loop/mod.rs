@@ -218,7 +218,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 self.reconciler.progress.note_heard(pool, *count);
                 self.report_within(report_schedule::PERIOD);
             }
-            HostEvent::Datasets => self.report_within(report_schedule::PERIOD),
+            HostEvent::Datasets | HostEvent::ZvolsUsed => {
+                self.report_within(report_schedule::PERIOD)
+            }
             HostEvent::Shares => self.volumes.reconcile_where(|volume| !volume.is_zvol()),
         }
         Ok(())

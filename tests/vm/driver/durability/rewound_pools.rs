@@ -8,7 +8,7 @@ use zvolt_lab::Vm;
 use zvolt_lab::durability::{Case, Writer};
 use zvolt_lab::fleet::{STORE, scrub};
 use zvolt_lab::orchestrator::Wanted;
-use zvolt_lab::wait::{Wait, accept};
+use zvolt_lab::wait::Wait;
 
 use super::rewinds::{PATIENCE, wait_for_loss, write_to};
 use super::{Outage, health, volume_of};
@@ -204,33 +204,22 @@ fn slow_rule_14_reverted_disks_are_noticed_by_a_single_lost_write() {
     let wanted = Wanted::named("quiet").fs(RAW).parameter("pool", "quiet");
     fleet.create(&wanted).attach_and_mount("node0");
     let case = Case::new(RAW, "", "pooled");
-    // A program that writes now and then.
-    for _ in 0..4 {
-        let before = storage.ok(&count("quiet")).unwrap();
-        let wait = Wait::seconds(120).every_ms(20_000);
-        wait.until("the counter rises", || {
-            let now = storage.ok(&count("quiet")).unwrap();
-            write_to(&volume_of(&fleet, case, "quiet")).unwrap();
-            accept(now, |now| *now != before)
-        });
-    }
-
-    // A new dataset makes the agent look at all pools within 30 s.
-    let look = "zfs create tank/look && zfs destroy tank/look";
     let count_after = |seconds| {
-        storage.ok(look).unwrap();
         thread::sleep(Duration::from_secs(seconds));
         storage.ok(&count("quiet")).unwrap()
     };
     let before = count_after(120);
-    assert_eq!(count_after(100), before, "the pool is idle");
+    // The agent looks at all pools within 30 s of a new dataset, and then leaves them alone for minutes.
+    storage
+        .ok("zfs create tank/look && zfs destroy tank/look")
+        .unwrap();
+    assert_eq!(count_after(130), before, "the pool is idle");
 
     let files = "/var/tmp/rewinds";
     let save = format!("mkdir {files}/old && cp --sparse=always {files}/quiet* {files}/old");
     storage.ok(&save).unwrap();
     write_to(&volume_of(&fleet, case, "quiet")).unwrap();
-    storage.ok(look).unwrap();
-    let wait = Wait::seconds(120).every_ms(2000);
+    let wait = Wait::seconds(60).every_ms(2000);
     wait.until_ok(storage, &has_risen("quiet", &before));
     storage.ok("sync").unwrap();
 

@@ -19,12 +19,14 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, Thread};
 use std::time::Instant;
 
+use tokio::sync::mpsc::UnboundedSender;
 use zvolt_kernel::SysError;
 use zvolt_kernel::zfs::ZvolThreads;
 
 pub use self::probe::{FLUSH_HELPER, run_flush_helper};
 use self::watcher::Watcher;
 use crate::agent::host::config::Roots;
+use crate::agent::host::machine::HostEvent;
 use crate::ops::Locked as _;
 
 /// A change of the target's namespaces.
@@ -64,8 +66,11 @@ impl Backlogs {
     }
 
     /// Starts the thread, which runs until the process ends.
-    pub(crate) fn watch(self: &Arc<Self>) -> Result<(), SysError> {
-        let watcher = Watcher::new(self.clone())?;
+    pub(crate) fn watch(
+        self: &Arc<Self>,
+        events: UnboundedSender<HostEvent>,
+    ) -> Result<(), SysError> {
+        let watcher = Watcher::new(self.clone(), events)?;
         let started = thread::Builder::new()
             .name("backlogs".into())
             .spawn(move || watcher.run())

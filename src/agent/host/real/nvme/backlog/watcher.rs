@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use tokio::sync::mpsc::UnboundedSender;
 use zvolt_kernel::block::{Activity, DiskStats};
 use zvolt_kernel::nvmet::{self, Outcome, Target};
 use zvolt_kernel::{SysError, zfs};
@@ -14,6 +15,7 @@ use super::plan::{Facts, Phase, STUCK, Zvols};
 use super::probe::Probe;
 use super::{Backlogs, Change};
 use crate::agent::host::dataset::pool_of;
+use crate::agent::host::machine::HostEvent;
 use crate::model::subsystem::Subsystem;
 use crate::ops::Locked as _;
 use crate::ops::bounded::bounded;
@@ -26,6 +28,7 @@ pub(super) const BUSY_PERIOD: Duration = Duration::from_millis(250);
 
 pub(super) struct Watcher {
     shared: Arc<Backlogs>,
+    events: UnboundedSender<HostEvent>,
     target: Target,
     stats: DiskStats,
     /// The counters of all zvols of this host at the last survey, by their kernel names.
@@ -54,10 +57,14 @@ struct Namespace {
 }
 
 impl Watcher {
-    pub(super) fn new(shared: Arc<Backlogs>) -> Result<Self, SysError> {
+    pub(super) fn new(
+        shared: Arc<Backlogs>,
+        events: UnboundedSender<HostEvent>,
+    ) -> Result<Self, SysError> {
         Ok(Self {
             target: Target::at(&shared.roots.nvmet),
             shared,
+            events,
             stats: DiskStats::open(Path::new(PROC))?,
             surveyed: HashMap::new(),
             pools: BTreeMap::new(),
@@ -166,6 +173,10 @@ impl Watcher {
         changed.retain(|name, activity| {
             self.surveyed.insert(name.clone(), *activity) != Some(*activity)
         });
+        if !changed.is_empty() {
+            // Sending fails only if the agent has stopped.
+            drop(self.events.send(HostEvent::ZvolsUsed));
+        }
         let now = Instant::now();
         for (name, pool) in &mut self.pools {
             for (name, zvol) in &mut pool.zvols.0 {
