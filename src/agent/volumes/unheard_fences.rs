@@ -55,16 +55,15 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 
     /// Has the carried entries written. An earlier agent may have died before it could.
     pub(super) fn record_unheard_fences(&self, volume: &Volume) {
-        let is_unused = volume.status.published_initiators.is_empty();
-        // Where no driver can connect, every detached volume has the condition. Reading them all would slow down the agent's start.
-        let can_wait =
-            is_unused && volume.status.mapped_initiators.is_empty() && !self.site.hears_drivers;
+        let is_wanted = !volume.status.mapped_initiators.is_empty();
+        // Where no driver can connect, every detached volume has the condition, and would be written at each start.
+        let can_wait = !is_wanted && (!self.site.hears_drivers || volume.is_deleting());
         if can_wait || volume.condition(CONDITION).is_none() {
             return;
         }
         // A second write would delay the admission. But the pool may hang, so we ask it only if no fence can be due.
         let dataset = volume.dataset();
-        let found = is_unused
+        let found = (is_wanted && volume.status.published_initiators.is_empty())
             .then(|| self.host.dataset(&dataset).ok()?)
             .flatten();
         for entry in carried(volume) {
