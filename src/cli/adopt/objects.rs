@@ -65,7 +65,7 @@ impl Adopter {
         let name = &volume.metadata.name;
         let outcome = self.converge(volumes, name, compare).await?;
         if self.may_write && outcome.state != State::Refused {
-            mark(volumes, name).await?;
+            mark(volumes, name, backing, outcome.state).await?;
         }
         Ok(outcome)
     }
@@ -299,11 +299,24 @@ fn compare_snapshots(snapshot: &Snapshot, stored: &Snapshot) -> Action<Snapshot>
 
 /// Guards the data of an adopted Volume, which the controller would take for one from before an upgrade. The status comes first: an agent
 /// that found the mark without it would serve the volume without its nodes.
-async fn mark(volumes: &impl Objects<Volume>, name: &str) -> Result<(), store::Error> {
+async fn mark(
+    volumes: &impl Objects<Volume>,
+    name: &str,
+    backing: &BackingDataset,
+    state: State,
+) -> Result<(), store::Error> {
+    // An earlier run may have been interrupted. Other known Volumes are left to the controller, which may be waiting for a rollout.
+    let was_adopted =
+        |v: &Volume| state == State::Adopted || backing.uid.as_ref() != Some(&v.metadata.uid);
     let is_unmarked =
         |v: &Volume| v.status.was_ready && !v.is_deleting() && !v.metadata.guards_data(true);
     for _ in 0..MAX_ATTEMPTS {
-        let Some(mut volume) = volumes.get(name).await?.filter(is_unmarked) else {
+        let Some(mut volume) = volumes
+            .get(name)
+            .await?
+            .filter(is_unmarked)
+            .filter(was_adopted)
+        else {
             return Ok(());
         };
         volume.metadata.annotations.had_data = volume.status.device_guid.clone();
@@ -425,9 +438,15 @@ mod tests {
 
         unmarked.metadata.annotations.had_data = None;
         store.volumes().annotate(unmarked).await.unwrap();
-        for adopter in [DRY_RUN, WRITE] {
+        let own = stored(&store).await.metadata.uid;
+        for (adopter, uid, marks) in [
+            (WRITE, &*own, false),
+            (DRY_RUN, "lost", false),
+            (WRITE, "lost", true),
+        ] {
+            backing.uid = Some(uid.into());
             assert_eq!(adopt(&store, adopter, &backing).await.state, State::Known);
-            assert_eq!(stored(&store).await.metadata.had_data(), adopter.may_write);
+            assert_eq!(stored(&store).await.metadata.had_data(), marks);
         }
     }
 
