@@ -21,7 +21,7 @@ pub enum HostEvent {
     PoolHealth,
     /// Datasets of a pool have changed.
     Datasets,
-    /// Zvols had requests in the last seconds.
+    /// Exported zvols had requests in the last seconds.
     ZvolsUsed,
     /// This dataset has got the record of the trash, from this agent or from `zvolt adopt`.
     SetAside(String),

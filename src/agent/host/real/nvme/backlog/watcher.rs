@@ -173,7 +173,8 @@ impl Watcher {
         changed.retain(|name, activity| {
             self.surveyed.insert(name.clone(), *activity) != Some(*activity)
         });
-        if !changed.is_empty() {
+        let mut exported = self.pools.values().flat_map(|pool| pool.namespaces.keys());
+        if exported.any(|zvol| changed.contains_key(zvol)) {
             // Sending fails only if the agent has stopped.
             drop(self.events.send(HostEvent::ZvolsUsed));
         }
