@@ -15,7 +15,9 @@ use zvolt_lab::wait::{Wait, accept};
 use zvolt_proto::csi;
 
 use super::fixture::{Cluster, Controller, agent_on, install_kubeconfig};
-use super::life::{is_write, requests_around_a_publish, wait_until_writes_are_reported};
+use super::life::{
+    api_requests, is_write, requests_around_a_publish, wait_until_writes_are_reported,
+};
 use crate::plane::plane;
 use crate::print_uncaptured;
 

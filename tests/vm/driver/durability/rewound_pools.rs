@@ -197,6 +197,10 @@ fn slow_rule_14_a_rewind_and_a_rollback_are_found_after_another_reboot() {
 
 /// Reverted disks leave no trace in the pool's history.
 #[test]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the pool has to be idle for a while"
+)]
 fn slow_rule_14_reverted_disks_are_noticed_by_a_single_lost_write() {
     let mut fleet = Fleet::fresh();
     let storage = fleet.vm("storage0");
