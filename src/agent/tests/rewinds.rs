@@ -228,30 +228,45 @@ fn rule_04_the_fence_of_an_unreachable_node_is_recorded_before_the_next_admissio
     }
 }
 
+/// Has the volume wanted by these nodes, which all write to it.
+fn share_among(agent: &SimAgent, nodes: &[impl AsRef<str>]) {
+    let writers = nodes.iter().map(|node| MappedInitiator {
+        access_mode: AccessMode::MultiNodeMultiWriter,
+        ..initiator(node.as_ref())
+    });
+    let mapped = Vec::from_iter(writers);
+    let volumes = &agent.store.volumes;
+    volumes.change("v", |v| v.status.mapped_initiators = mapped);
+}
+
+#[test]
+fn rule_04_the_fences_of_hundreds_of_nodes_at_once_outlast_a_restore() {
+    let mut agent = published("", AttachMode::Pooled);
+    let nodes = Vec::from_iter((0..ENDED_MAX_ENTRIES + 10).map(|n| format!("node{n}")));
+    share_among(&agent, &nodes);
+    agent.reconcile::<Volume>("v");
+    let (backup, old) = (current(&agent).status, exported(&agent.host));
+    assert_eq!(backup.published_initiators.len(), nodes.len());
+    agent.host.continuity.lock().unwrap().unheard = vec!["node0"];
+    give_to(&agent, &["next"]);
+    agent.store.volumes.change("v", |v| v.status = backup);
+    start_again(&mut agent);
+    assert!(exported(&agent.host).iter().all(|id| !old.contains(id)));
+}
+
 #[test]
 fn rule_04_the_next_agent_records_a_fence_although_the_other_writers_have_left() {
     for is_other_fenced in [false, true] {
         let mut agent = published("", AttachMode::Pooled);
         let old = admission(&agent);
-        let share_among = |nodes: &[&str]| {
-            let writer = |node: &&str| MappedInitiator {
-                access_mode: AccessMode::MultiNodeMultiWriter,
-                ..initiator(node)
-            };
-            let mapped = Vec::from_iter(nodes.iter().map(writer));
-            agent
-                .store
-                .volumes
-                .change("v", |v| v.status.mapped_initiators = mapped);
-        };
-        share_among(&["node0", "node1"]);
+        share_among(&agent, &["node0", "node1"]);
         agent.reconcile::<Volume>("v");
         let backup = current(&agent).status;
         assert_eq!(backup.published_initiators.len(), 2);
         agent.host.continuity.lock().unwrap().unheard = vec!["node0"];
-        share_among(&["node1"]);
+        share_among(&agent, &["node1"]);
         agent.reconcile::<Volume>("v");
-        share_among(&[]);
+        share_among(&agent, &[""; 0]);
         if is_other_fenced {
             agent.reconcile::<Volume>("v");
         }
