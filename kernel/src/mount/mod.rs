@@ -17,6 +17,7 @@ mod info;
 mod paths;
 mod private;
 mod selinux;
+mod shutdown;
 mod sync;
 mod systemd;
 mod usage;
@@ -47,6 +48,7 @@ pub use paths::{
 };
 pub use private::PrivateMount;
 pub use selinux::has_selinux;
+pub use shutdown::shut_down;
 pub use sync::Filesystem;
 pub use systemd::unmount_before_network;
 pub use usage::{Amount, Usage, ext4_errors, ext4_with_errors, is_mounted_from, usage_of};

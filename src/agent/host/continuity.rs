@@ -72,6 +72,8 @@ pub trait Continuity {
     fn activity(&self, pool: &str) -> Result<Activity, Failure>;
     /// Makes the pool assign only namespace IDs above `used`, and above those that this agent has assigned. Returns the lowest such ID.
     fn skip_namespace_ids(&self, pool: &str, guid: u64, used: u32) -> Result<u32, Failure>;
+    /// Shuts down the filesystem that this host has mounted from a zvol, if there is one. This call does not wait.
+    fn end_local_mount(&self, dataset: &str);
     /// Whether the driver of the node with this label fails to answer at once.
     fn misses_node(&self, node: &str) -> bool;
     /// Waits for the entries that `record_ended` was given for this dataset.

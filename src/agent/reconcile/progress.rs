@@ -360,7 +360,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         })
     }
 
-    fn rise(&self, pool: &str, guid: u64, is_requested: bool) {
+    /// Writes the next count, unless the pool may have been away meanwhile.
+    pub(crate) fn rise(&self, pool: &str, guid: u64, is_requested: bool) {
         // If the disks have just begun to hang, the volumes' writes run into that first, and ours is not sent.
         let may_write = is_requested || {
             self.host.await_next_group(pool);

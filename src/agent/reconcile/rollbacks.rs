@@ -11,7 +11,7 @@ use super::Reconciler;
 use super::progress::check_readable;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
-use crate::model::volume::{Admission, Volume};
+use crate::model::volume::{Admission, Volume, VolumeMode};
 use crate::model::{event, names};
 use crate::ops::Locked as _;
 use crate::store::{Objects as _, Store, time};
@@ -56,7 +56,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Notes that the volume's dataset was just rolled back. This does not wait for the store, which may have a newer state.
     pub(crate) fn note_rolled_back(&self, volume: &Volume) {
         let mut admissions = volume.admissions();
-        let mut must_warn = has_local_pods(volume);
+        let mut is_used_here = has_local_pods(volume);
         if let Some(sent) = self
             .sent_admissions
             .0
@@ -69,10 +69,14 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                     sent.is_spoiled = true;
                 }
             }
-            must_warn |= sent.has_local_pods;
+            is_used_here |= sent.has_local_pods;
         }
         self.record_stale_mounts(volume, &admissions, &cause(volume));
-        if must_warn {
+        if is_used_here {
+            // Only now is the mount known to be older than the rollback: pods mount here without the agent.
+            if volume.spec.volume_mode == VolumeMode::Filesystem {
+                self.host.end_local_mount(&volume.dataset());
+            }
             self.warn_local_pods(volume);
         }
     }
@@ -129,7 +133,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 
     fn warn_local_pods(&self, volume: &Volume) {
         let message = format!(
-            "{}, and pods on the storage host cannot be cut off: stop them at once, and then repeat the rollback",
+            "{}, and pods on the storage host can have damaged it since: stop them at once, and then repeat the rollback",
             cause(volume)
         );
         let mut warned = volume.clone();

@@ -127,6 +127,23 @@ fn a_rollback_warns_a_pod_on_the_storage_host_whose_admission_was_not_confirmed_
 }
 
 #[test]
+fn rule_14_a_rollback_shuts_down_only_a_local_filesystem_that_is_known_to_be_older() {
+    for (node, is_heard) in [("storage0", true), ("storage0", false), ("node0", true)] {
+        let mut agent = published("", AttachMode::Pooled);
+        give_to(&agent, &[node]);
+        roll_back(&agent);
+        if is_heard {
+            agent.reconciler.note_rolled_back(&current(&agent));
+        } else {
+            start_and_check_the_pool(&mut agent);
+        }
+        let expected =
+            Vec::from_iter((node == "storage0" && is_heard).then(|| current(&agent).dataset()));
+        assert_eq!(agent.host.continuity.lock().unwrap().shut_down, expected);
+    }
+}
+
+#[test]
 fn a_rollback_after_a_failed_write_of_an_admission_costs_no_mount() {
     let agent = published("", AttachMode::Pooled);
     give_to(&agent, &[]);
@@ -239,6 +256,22 @@ fn during_a_rise<T>(agent: &SimAgent, act: impl FnOnce() -> T) -> T {
         thread::yield_now();
     }
     outcome
+}
+
+/// The agent's write must not be the first to meet disks that have just begun to hang.
+#[test]
+fn the_counter_waits_for_the_open_group_and_stays_if_the_pool_has_changed_meanwhile() {
+    let agent = published_for(false);
+    agent.host.continuity.lock().unwrap().progress = Some(5);
+    let counts = agent.host.continuity.lock().unwrap().disk.clone();
+    agent.reconciler.rise("tank", 77, false);
+    assert_eq!(counts.lock().unwrap().len(), 1);
+
+    let reconciler = agent.reconciler.clone();
+    let change = move || reconciler.progress.request_check();
+    *agent.host.check.lock().unwrap() = Some(Box::new(change));
+    agent.reconciler.rise("tank", 77, false);
+    assert_eq!(counts.lock().unwrap().len(), 1);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Implements `Continuity` on the real kernel. The counter of a pool's progress is a user property of `<pool>/csi`.
 
+use std::fmt::Display;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -9,6 +10,7 @@ use zvolt_kernel::zfs::{self, Counts, DebugLog, HistorySearch, Rewinds, Vdev};
 use super::KernelHost;
 use super::nfs::{RUN, check_clients};
 use super::zfs::ended_admissions::WRITE_LIMIT;
+use super::zfs::local_use;
 use super::zfs_errors::zfs_failure;
 use crate::agent::host::continuity::{Activity, Continuity, FenceRecord, LogDevices, Replayed};
 use crate::agent::host::failure::Failure;
@@ -16,7 +18,7 @@ use crate::agent::host::machine::HostEvent;
 use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::properties::property_name;
 use crate::model::names;
-use crate::ops::Locked as _;
+use crate::ops::{Locked as _, threads};
 
 /// The user property with the counter, without its prefix.
 pub(super) const PROGRESS: &str = "progress";
@@ -113,6 +115,15 @@ impl Continuity for KernelHost {
 
     fn skip_namespace_ids(&self, pool: &str, guid: u64, used: u32) -> Result<u32, Failure> {
         self.namespace_ids.skip_past(pool, guid, used)
+    }
+
+    fn end_local_mount(&self, dataset: &str) {
+        let warn = |dataset: &str, error: &dyn Display| {
+            tracing::warn!(%error, dataset, "its filesystem on this host could not be shut down: stop its pods");
+        };
+        let (zvols, name) = (self.zvols.clone(), dataset.to_owned());
+        let end = move || local_use::shut_down(&zvols, &name).unwrap_or_else(|e| warn(&name, &e));
+        threads::spawn("end-mount", end).unwrap_or_else(|error| warn(dataset, &error));
     }
 
     fn misses_node(&self, node: &str) -> bool {

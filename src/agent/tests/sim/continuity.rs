@@ -26,6 +26,8 @@ pub(crate) struct SimContinuity {
     pub(crate) unheard: Vec<&'static str>,
     /// What becomes of the record of fences, unless it is written at once.
     pub(crate) fence_record: Option<FenceRecord>,
+    /// The zvols whose local filesystems were shut down.
+    pub(crate) shut_down: Vec<String>,
 }
 
 impl Continuity for SimHost {
@@ -47,7 +49,9 @@ impl Continuity for SimHost {
         Ok(())
     }
 
-    fn await_next_group(&self, _pool: &str) {}
+    fn await_next_group(&self, _pool: &str) {
+        self.run_check();
+    }
 
     fn rewinds(&self, _pool: &str, _guid: u64, counts: Counts) -> Result<Rewinds, Failure> {
         self.run_check();
@@ -84,6 +88,11 @@ impl Continuity for SimHost {
         let mut world = self.world.lock().unwrap();
         world.namespace_ids = world.namespace_ids.max(used.saturating_sub(1024));
         Ok(1025 + world.namespace_ids)
+    }
+
+    fn end_local_mount(&self, dataset: &str) {
+        let mut continuity = self.continuity.lock().unwrap();
+        continuity.shut_down.push(dataset.into());
     }
 
     fn misses_node(&self, node: &str) -> bool {

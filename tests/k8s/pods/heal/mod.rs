@@ -45,6 +45,7 @@ fn heal_pods_write_again_after_each_fault() {
         an_xfs_shutdown,
         an_ext4_journal_that_a_full_pool_has_aborted,
         an_ext4_error_and_a_successor_on_the_same_node,
+        a_rollback_under_pods_on_the_storage_host,
         a_stale_nfs_root,
         a_stall_during_a_reconnect,
         a_late_pool_and_a_lost_write_cache,
@@ -111,6 +112,21 @@ fn an_ext4_error_and_a_successor_on_the_same_node(cluster: &mut Cluster) {
     one.assert_replaced();
     assert_checked(&one);
     finish([one]);
+}
+
+/// The agent's container does not have these mounts. The writers are stopped, so that the rollback takes no record back.
+fn a_rollback_under_pods_on_the_storage_host(cluster: &mut Cluster) {
+    let wanted = [(Kind::StatefulSet, EXT4), (Kind::Deployment, XFS)];
+    let mut both = start(&cluster.objects, "local", "storage0", wanted);
+    storage().ok("pkill -STOP -x perl").unwrap();
+    for one in &both {
+        one.on_node(
+            "snapshot=$(/lib/udev/zvol_id /dev/$disk)@now && sync -f $mount && zfs snapshot $snapshot && \
+             zfs rollback $snapshot && zfs destroy $snapshot",
+        );
+    }
+    both.iter_mut().for_each(Workload::assert_healed);
+    finish(both);
 }
 
 /// The Volumes go back to a state without admissions, as with a restore of etcd. So the agent ends the shares that are mounted.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
-use zvolt_lab::durability::{Case, FailingReplay};
+use zvolt_lab::durability::{Case, FailingReplay, Writer};
 use zvolt_lab::earlier::{EarlierDriver, runs_on};
 use zvolt_lab::fleet::STORE;
 use zvolt_lab::orchestrator::{SHARED, Wanted};
@@ -61,6 +61,39 @@ fn rule_14_a_rollback_ends_the_mounts_of_its_volume() {
         volume.unmount_and_detach("node0");
         volume.delete();
     }
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_14_a_rollback_shuts_down_a_filesystem_on_the_storage_host() {
+    let fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    let other = fleet.create(&Wanted::named("pvc-other"));
+    other.attach_and_mount("storage0");
+    for fs_type in ["ext4", "xfs"] {
+        let volume = fleet.create(&Wanted::named("pvc-local").fs(fs_type).size(320 << 20));
+        volume.attach_and_mount("storage0");
+        let mut writer = Writer::start(storage, &volume.id, &volume.target()).unwrap();
+        let in_snapshot = writer.report().unwrap();
+        let snapshot = "tank/csi/block/pvc-local@earlier";
+        storage.ok(&format!("zfs snapshot {snapshot}")).unwrap();
+        assert!(writer.advance(PATIENCE).unwrap());
+        let rollback = format!("zfs rollback {snapshot}");
+        storage.ok(&rollback).unwrap();
+        writer.wait_for_failure().unwrap();
+        other.write("storage0");
+
+        volume.unmount_and_detach("storage0");
+        let repeat = format!("{rollback} && zfs destroy {snapshot}");
+        storage.ok(&repeat).unwrap();
+        volume.attach_and_mount("storage0");
+        in_snapshot.check(storage, &volume.target()).unwrap();
+        volume.write("storage0");
+        volume.unmount_and_detach("storage0");
+        volume.delete();
+    }
+    other.unmount_and_detach("storage0");
+    other.delete();
     fleet.assert_clean();
 }
 

@@ -103,6 +103,26 @@ pub(crate) fn check_not_mounted_meanwhile(
     Ok(())
 }
 
+/// Shuts down the ext4 or XFS that is mounted from this zvol, in any mount namespace.
+pub(crate) fn shut_down(zvols: &Zvols, dataset: &str) -> Result<(), Failure> {
+    // While the zvol is open, no other one can get its device number.
+    let Some(zvol) = zvols.find_unless_suspended(dataset)? else {
+        return Ok(());
+    };
+    let mut outcome = Ok(());
+    for namespace in process::mount_namespaces(Path::new(PROC))? {
+        let process = Path::new(PROC).join(namespace.pid.to_string());
+        for mounted in namespace.mounts.iter().filter(|m| m.device == zvol.id) {
+            // One mount is enough, but any of them can be hidden, or gone by now.
+            outcome = mount::shut_down(&process, &mounted.path, zvol.id);
+            if outcome.is_ok() {
+                return Ok(());
+            }
+        }
+    }
+    Ok(outcome?)
+}
+
 fn mounted_here(dataset: &str, part: &Path) -> Failure {
     let message = format!(
         "{dataset} {USED_HERE}: {}: end that use",

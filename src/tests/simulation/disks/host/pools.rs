@@ -91,9 +91,9 @@ impl Continuity for SimHost {
         Ok(())
     }
 
-    /// A simulated pool goes back by its disks, of which its host sees nothing.
     fn await_next_group(&self, _pool: &str) {}
 
+    /// A simulated pool goes back by its disks, of which its host sees nothing.
     fn rewinds(&self, _pool: &str, _guid: u64, _counts: Counts) -> Result<Rewinds, Failure> {
         Ok(Rewinds::default())
     }
@@ -128,6 +128,9 @@ impl Continuity for SimHost {
     fn skip_namespace_ids(&self, pool: &str, guid: u64, used: u32) -> Result<u32, Failure> {
         self.zfs.namespace_ids.skip_past(pool, guid, used)
     }
+
+    /// Only zvolt rolls a simulated zvol back, and never one that is open.
+    fn end_local_mount(&self, _dataset: &str) {}
 
     fn misses_node(&self, node: &str) -> bool {
         self.access().misses_driver(node)
