@@ -76,6 +76,14 @@ pub(crate) enum StartFrom<T> {
     Read,
 }
 
+/// How much a reconcile may do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    All,
+    /// Only a fence, which needs no pool. The rest is left to the next reconcile.
+    Fence,
+}
+
 /// The result of a reconcile.
 #[derive(Debug)]
 pub(crate) struct Outcome<T> {
@@ -101,6 +109,8 @@ pub(crate) struct Effects {
     pub(crate) has_changed_space: bool,
     /// Whether a key source was unreachable or denied access, or the keys of nodes were missing.
     pub(crate) lacks_key: bool,
+    /// Whether it has reached the end of its [`Scope`].
+    pub(crate) is_cut_short: bool,
 }
 
 /// Reconciles all objects. Everything in it is shared by reconciles that run in parallel.
@@ -195,14 +205,19 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     /// Brings one object as close to its spec as is possible at the moment.
-    pub(crate) fn reconcile<T: Reconciled>(&self, name: String, from: StartFrom<T>) -> Outcome<T> {
+    pub(crate) fn reconcile<T: Reconciled>(
+        &self,
+        name: String,
+        from: StartFrom<T>,
+        scope: Scope,
+    ) -> Outcome<T> {
         let mut pass = Pass::start(self, &name);
         let first = match from {
             StartFrom::Known(object) => Ok(object),
             StartFrom::Read => pass.read(&name),
         };
         let mut newest = None;
-        let settled = first.and_then(|object| pass.converge(newest.insert(object)));
+        let settled = first.and_then(|object| pass.converge(newest.insert(object), scope));
         let (object, retry) = match settled {
             Ok(retry) => (newest, retry),
             Err(ReconcileError::Vanished) => (None, false),

@@ -34,6 +34,10 @@ pub(crate) trait Reconciled: Object {
     fn status_mut(&mut self) -> &mut Self::Status;
     /// Whether the object has ever been Ready. Such an object is retried after any failure, even a permanent one.
     fn was_ready(&self) -> bool;
+    /// Whether another machine has to be cut off from it.
+    fn needs_fence(&self) -> bool {
+        false
+    }
     /// The status after a failure.
     fn failed_status(&self, failure: &Failure, now: &str) -> Self::Status;
     /// The status after a spec change was refused. The object remains usable as it was.

@@ -8,7 +8,7 @@ use super::error::ReconcileError;
 use super::object::Reconciled;
 use super::running_operation::RunningOperation;
 use super::steps::{Finalize, Step, VolumeAct, Work};
-use super::{DEADLINE, Effects, Outcome, Reconciler};
+use super::{DEADLINE, Effects, Outcome, Reconciler, Scope};
 use crate::agent::host::Host;
 use crate::agent::host::aside::is_renamed;
 use crate::agent::host::failure::Failure;
@@ -81,6 +81,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
     pub(super) fn converge<T: Reconciled>(
         &mut self,
         object: &mut Arc<T>,
+        scope: Scope,
     ) -> Result<bool, ReconcileError> {
         // Skip the object while its pool's gate is closed. No retry is needed: all volumes are reconciled when the gate opens.
         let Some(_entered) = self.reconciler.pool_gates.enter(object.pool()) else {
@@ -89,6 +90,10 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         for _ in 0..MAX_PLANS {
             if object.owner_node() != self.reconciler.site.node {
                 return Ok(false);
+            }
+            if scope == Scope::Fence && !object.needs_fence() {
+                self.effects.is_cut_short = true;
+                return Ok(true);
             }
             match self.plan_and_run(object) {
                 Ok(true) => return Ok(self.needs_retry),

@@ -60,6 +60,13 @@ impl Reconciled for Volume {
         self.status.was_ready || self.is_restored()
     }
 
+    fn needs_fence(&self) -> bool {
+        let (mapped, local) = (&self.status.mapped_initiators, self.local_consumer());
+        let leaves = |host: &String| mapped.iter().all(|m| m.initiator_id != *host);
+        let mut published = self.status.published_initiators.iter();
+        published.any(|host| leaves(host) && Some(host) != local.as_ref())
+    }
+
     fn failed_status(&self, failure: &Failure, now: &str) -> VolumeStatus {
         status::failed(self, failure, now)
     }

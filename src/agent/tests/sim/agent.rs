@@ -12,7 +12,7 @@ use crate::agent::host::machine::Machine as _;
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::agent::host::site::Site;
 use crate::agent::reconcile::object::Reconciled;
-use crate::agent::reconcile::{Outcome, Reconciler, StartFrom};
+use crate::agent::reconcile::{Outcome, Reconciler, Scope, StartFrom};
 use crate::agent::volumes::startup_pools::StartupPools;
 use crate::model::volume::Volume;
 use crate::ops::Journal;
@@ -75,7 +75,8 @@ impl SimAgent {
 
     /// Reconciles an object as it is in the store.
     pub(crate) fn reconcile<T: Reconciled>(&self, name: &str) -> Outcome<T> {
-        self.reconciler.reconcile(name.into(), StartFrom::Read)
+        self.reconciler
+            .reconcile(name.into(), StartFrom::Read, Scope::All)
     }
 
     /// Kills the agent after `acts` more acts and writes.

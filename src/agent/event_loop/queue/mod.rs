@@ -1,7 +1,11 @@
 //! The work queue for one kind of object. It tracks which reconciles are waiting, running, or due for a retry.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout_at};
@@ -10,8 +14,11 @@ use super::tracker::{Next, Tracker};
 use crate::agent::host::Host;
 use crate::agent::reconcile::error::Error;
 use crate::agent::reconcile::object::Reconciled;
-use crate::agent::reconcile::{Effects, Outcome, Reconciler, StartFrom};
+use crate::agent::reconcile::{Effects, Outcome, Reconciler, Scope, StartFrom};
 use crate::store::{Change, Store, Watch};
+
+/// If a full lane has started no reconcile for this long, its pool may hang, and fences overtake the running ones.
+const STALL: Duration = Duration::from_secs(3);
 
 /// The reconciles of all objects of one kind.
 pub(crate) struct Queue<T, S, H> {
@@ -25,7 +32,9 @@ pub(crate) struct Queue<T, S, H> {
     last_id: u64,
     /// The running reconciles, by object name.
     running: HashMap<String, RunningReconcile>,
-    lanes: HashMap<Lane, LaneQueue<T>>,
+    lanes: BTreeMap<Lane, LaneQueue<T>>,
+    /// The objects that were seen to need a fence since their last reconcile began.
+    fences: BTreeSet<String>,
     /// Which objects to retry, and when.
     retries: BTreeSet<(Instant, String)>,
     tasks: JoinSet<Outcome<T>>,
@@ -33,7 +42,7 @@ pub(crate) struct Queue<T, S, H> {
 
 /// A group of reconciles that share one concurrency limit. Each pool has its own lanes, so that a hung pool does not delay the others.
 /// Existing volumes have a separate lane, so that publishing one never waits for volumes that are being created.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Lane {
     /// The name of the pool.
     pool: String,
@@ -44,6 +53,10 @@ struct Lane {
 struct LaneQueue<T> {
     waiting: VecDeque<WaitingReconcile<T>>,
     running: usize,
+    /// When the last of those began.
+    moved_at: Instant,
+    /// How many fences run beside them.
+    overtaking: usize,
 }
 
 impl<T> Default for LaneQueue<T> {
@@ -51,6 +64,8 @@ impl<T> Default for LaneQueue<T> {
         Self {
             waiting: VecDeque::new(),
             running: 0,
+            moved_at: Instant::now(),
+            overtaking: 0,
         }
     }
 }
@@ -64,6 +79,7 @@ struct WaitingReconcile<T> {
 struct RunningReconcile {
     tracker_id: u64,
     lane: Lane,
+    scope: Scope,
 }
 
 /// An event that the queue has waited for.
@@ -72,6 +88,8 @@ pub(crate) enum QueueEvent<T> {
     Changed(Option<Change<T>>),
     Finished(Result<Outcome<T>, JoinError>),
     RetryIsDue,
+    /// A fence has waited long enough for its lane.
+    LaneStalled,
 }
 
 impl<T> QueueEvent<T> {
@@ -106,7 +124,8 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
             trackers: BTreeMap::new(),
             last_id: 0,
             running: HashMap::new(),
-            lanes: HashMap::new(),
+            lanes: BTreeMap::new(),
+            fences: BTreeSet::new(),
             retries: BTreeSet::new(),
             tasks: JoinSet::new(),
         }
@@ -131,17 +150,26 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
 
     /// Waits for the next event. No event is lost when the future is dropped.
     pub(crate) async fn next_event(&mut self) -> QueueEvent<T> {
+        let retry = self.retries.first().map(|(at, _)| *at);
+        let stalls = self
+            .lanes
+            .values()
+            .filter(|queue| self.waiting_fence(queue).is_some());
+        let stall = stalls.map(|queue| queue.moved_at + STALL).min();
+        let timers = [
+            (retry, QueueEvent::RetryIsDue),
+            (stall, QueueEvent::LaneStalled),
+        ];
+        let timers = timers.into_iter().filter_map(|(at, due)| Some((at?, due)));
         let event = async {
             tokio::select! {
                 change = self.watch.next() => QueueEvent::Changed(change),
                 Some(done) = self.tasks.join_next() => QueueEvent::Finished(done),
             }
         };
-        match self.retries.first() {
+        match timers.min_by_key(|(at, _)| *at) {
             None => event.await,
-            Some((at, _)) => timeout_at(*at, event)
-                .await
-                .unwrap_or(QueueEvent::RetryIsDue),
+            Some((at, due)) => timeout_at(at, event).await.unwrap_or(due),
         }
     }
 
@@ -158,6 +186,11 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
                 {
                     let next = tracker.start();
                     self.schedule(&name, next);
+                }
+            }
+            QueueEvent::LaneStalled => {
+                for lane in Vec::from_iter(self.lanes.keys().cloned()) {
+                    self.start_waiting(&lane);
                 }
             }
         }
@@ -249,6 +282,9 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         if object.owner_node() != self.reconciler.site.node {
             return self.forget(&name); // Its pool may have moved to another host.
         }
+        if object.needs_fence() {
+            self.fences.insert(name.clone());
+        }
         let next = match self.trackers.get_mut(&name) {
             Some(tracker) if tracker.tracks(&object) => tracker.on_event(object),
             _ => {
@@ -265,6 +301,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
     fn forget(&mut self, name: &str) {
         T::note_forgotten(name, &*self.reconciler);
         self.trackers.remove(name);
+        self.fences.remove(name);
         self.retries.retain(|(_, object)| object != name);
     }
 
@@ -275,12 +312,19 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         // Compare the IDs, because the object may have been replaced by a new one with the same name.
         let tracker = self.trackers.get_mut(&name);
         if let Some(tracker) = tracker.filter(|tracker| Some(tracker.id) == id) {
+            // During the pause before a retry, the object would look settled.
+            if effects.is_cut_short {
+                tracker.request();
+            }
             let next = tracker.on_finished(outcome);
             self.schedule(&name, next);
         }
-        if let Some(RunningReconcile { lane, .. }) = finished {
+        if let Some(RunningReconcile { lane, scope, .. }) = finished {
             if let Some(queue) = self.lanes.get_mut(&lane) {
-                queue.running -= 1;
+                match scope {
+                    Scope::All => queue.running -= 1,
+                    Scope::Fence => queue.overtaking -= 1,
+                }
             }
             self.start_waiting(&lane);
         }
@@ -302,6 +346,9 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
                 let Some(tracker) = self.trackers.get(name) else {
                     return;
                 };
+                if tracker.last_read().is_some_and(T::needs_fence) {
+                    self.fences.insert(name.to_owned());
+                }
                 let lane = lane_of(tracker);
                 let waiting = &mut self.lanes.entry(lane.clone()).or_default().waiting;
                 waiting.push_back(WaitingReconcile {
@@ -314,16 +361,33 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         }
     }
 
-    /// Starts the waiting reconciles of a lane, up to the limit. Skips objects that are already being reconciled.
+    /// The position of a fence that could overtake the running reconciles of this lane.
+    fn waiting_fence(&self, queue: &LaneQueue<T>) -> Option<usize> {
+        if self.fences.is_empty() || queue.overtaking >= self.parallel {
+            return None;
+        }
+        queue.waiting.iter().position(|next| {
+            self.fences.contains(&next.object) && !self.running.contains_key(&next.object)
+        })
+    }
+
+    /// The position of the reconcile that may start now. Skips objects that are already being reconciled.
+    fn next_in(&self, lane: &Lane) -> Option<(usize, Scope)> {
+        let queue = self.lanes.get(lane)?;
+        if queue.running < self.parallel {
+            let is_free = |next: &WaitingReconcile<T>| !self.running.contains_key(&next.object);
+            return Some((queue.waiting.iter().position(is_free)?, Scope::All));
+        }
+        if Instant::now() < queue.moved_at + STALL {
+            return None;
+        }
+        Some((self.waiting_fence(queue)?, Scope::Fence))
+    }
+
+    /// Starts the waiting reconciles of a lane, up to the limit.
     fn start_waiting(&mut self, lane: &Lane) {
-        let Some(queue) = self.lanes.get_mut(lane) else {
-            return;
-        };
-        while queue.running < self.parallel
-            && let Some(at) = queue
-                .waiting
-                .iter()
-                .position(|next| !self.running.contains_key(&next.object))
+        while let Some((at, scope)) = self.next_in(lane)
+            && let Some(queue) = self.lanes.get_mut(lane)
             && let Some(next) = queue.waiting.remove(at)
         {
             let (object, tracker_id) = (next.object, next.tracker_id);
@@ -336,14 +400,21 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
             let running = RunningReconcile {
                 tracker_id,
                 lane: lane.clone(),
+                scope,
             };
             self.running.insert(object.clone(), running);
-            queue.running += 1;
+            self.fences.remove(&object);
+            match scope {
+                Scope::All => (queue.running, queue.moved_at) = (queue.running + 1, Instant::now()),
+                Scope::Fence => queue.overtaking += 1,
+            }
             let reconciler = self.reconciler.clone();
             self.tasks
-                .spawn_blocking(move || reconciler.reconcile(object, from));
+                .spawn_blocking(move || reconciler.reconcile(object, from, scope));
         }
-        if queue.running == 0 && queue.waiting.is_empty() {
+        let is_idle =
+            |queue: &LaneQueue<T>| queue.running + queue.overtaking + queue.waiting.len() == 0;
+        if self.lanes.get(lane).is_some_and(is_idle) {
             self.lanes.remove(lane);
         }
     }
@@ -355,116 +426,4 @@ fn lane_of<T: Reconciled>(tracker: &Tracker<T>) -> Lane {
         pool: object.pool().to_owned(),
         exists: object.was_ready() && !object.is_deleting(),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::agent::export::nvme::namespaces::Namespaces;
-    use crate::agent::host::failure::Failure;
-    use crate::agent::tests::sim::store::MemoryStore;
-    use crate::agent::tests::sim::{SimHost, site};
-    use crate::model::volume::Volume;
-    use crate::ops::Journal;
-    use crate::store::Objects;
-    use crate::store::conformance::volume;
-
-    /// A queue on a host without pools, and its store.
-    fn queue(host: &SimHost) -> (Queue<Volume, MemoryStore, SimHost>, Arc<MemoryStore>) {
-        let store = Arc::new(MemoryStore::on(host.clone()));
-        let (journal, namespaces) = (Journal::new(1), Namespaces::new(1));
-        let reconciler = Reconciler::new(store.clone(), host.clone(), site(), journal, namespaces);
-        let watch = store.volumes.watch(None);
-        (Queue::new(&Arc::new(reconciler), watch, 1), store)
-    }
-
-    fn volume_in(pool: &str, uid: &str) -> Arc<Volume> {
-        let mut volume = volume("v");
-        volume.spec.pool = pool.into();
-        volume.metadata.uid = uid.into();
-        Arc::new(volume)
-    }
-
-    #[tokio::test]
-    async fn an_object_that_replaces_one_of_another_pool_is_reconciled_after_it() {
-        let (mut queue, _store) = queue(&SimHost::default());
-        queue.add_listed(&volume_in("old", "1"), Vec::new());
-        for change in [
-            Change::Removed("v".into()),
-            Change::Stored(volume_in("new", "2")),
-        ] {
-            queue.handle(QueueEvent::Changed(Some(change))).unwrap();
-        }
-        for object in ["the old one", "the new one"] {
-            let finished = queue.next_finished().await.unwrap();
-            assert!(finished.is_some(), "{object}");
-        }
-    }
-
-    #[tokio::test]
-    async fn an_existing_volume_does_not_wait_for_creations_or_deletions() {
-        let (mut queue, _store) = queue(&SimHost::default());
-        let named = |name: &str, was_ready, deletion: Option<&str>| {
-            let mut volume = volume(name);
-            volume.status.was_ready = was_ready;
-            volume.metadata.deletion_timestamp = deletion.map(Into::into);
-            Arc::new(volume)
-        };
-        for volume in [
-            named("new", false, None),
-            named("newer", false, None),
-            named("deleted", true, Some("2026-01-01T00:00:00Z")),
-            named("used", true, None),
-        ] {
-            queue.add_listed(&volume, Vec::new());
-        }
-        let mut running: Vec<&String> = queue.running.keys().collect();
-        running.sort();
-        assert_eq!(running, ["new", "used"]);
-    }
-
-    #[tokio::test]
-    async fn an_object_that_was_deleted_before_the_watch_began_is_settled() {
-        let (mut queue, _store) = queue(&SimHost::default());
-        queue.add_as_listed(volume("v"));
-        assert!(queue.has_unsettled(|_| true));
-        queue.handle_finished(Outcome {
-            name: "v".into(),
-            object: None,
-            outdated: None,
-            versions: Vec::new(),
-            retry: false,
-            effects: Effects::default(),
-        });
-        assert!(!queue.has_unsettled(|_| true));
-        queue.next_finished().await.unwrap();
-    }
-
-    /// While the store is unreachable, the ports must stay held for volumes whose pool was missing.
-    #[tokio::test]
-    async fn an_object_that_could_not_be_written_may_match_anything() {
-        let host = SimHost::default();
-        let (mut queue, store) = queue(&host);
-        store.volumes.put(volume("v"));
-        let failure = Failure::kernel("connection refused");
-        *host.failing_act.lock().unwrap() = Some(("store", usize::MAX, failure));
-        let listed = Arc::new(store.volumes.find("v").unwrap());
-        queue.add_listed(&listed, Vec::new());
-        assert!(!queue.may_match("v", |_| false));
-        queue.next_finished().await.unwrap();
-        assert!(queue.may_match("v", |_| false));
-        assert!(!queue.may_match("w", |_| true), "there is no such object");
-    }
-
-    #[tokio::test]
-    async fn a_closed_queue_starts_no_further_reconcile() {
-        let (mut queue, store) = queue(&SimHost::default());
-        store.volumes.put(volume("v"));
-        let listed = Arc::new(store.volumes.find("v").unwrap());
-        queue.add_listed(&listed, Vec::new());
-        queue.reconcile_where(|_| true);
-        queue.close();
-        assert!(queue.next_finished().await.unwrap().is_some());
-        assert!(queue.next_finished().await.unwrap().is_none());
-    }
 }
