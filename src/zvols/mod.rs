@@ -86,7 +86,8 @@ fn refuse_suspended(proc: &Path, is_needed: impl Fn(&str) -> bool) -> Result<(),
     }
 }
 
-fn refuse_suspended_pool_of(dataset: &str) -> Result<(), SysError> {
+/// Fails if the pool of this zvol is suspended, so that it must not be opened.
+pub fn refuse_suspended_pool_of(dataset: &str) -> Result<(), SysError> {
     let own = dataset.split('/').next();
     refuse_suspended(Path::new(PROC), |pool| Some(pool) == own)
 }

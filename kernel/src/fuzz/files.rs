@@ -258,7 +258,7 @@ pub fn procfs(data: &[u8]) {
             let _ = client.may_have_copies(devices[0], 15);
         }
         write(proc, "spl/kstat/zfs/tank/txgs", data);
-        zfs::unwritten_group(proc, "tank");
+        zfs::late_group(proc, "tank", std::time::Duration::ZERO);
         write(proc, "spl/kstat/zfs/dbgmsg", data);
         let (present, answered) = (8, 7);
         let counts = zfs::Counts { present, answered };

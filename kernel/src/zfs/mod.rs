@@ -14,6 +14,9 @@
 //! - The first open of a zvol's device (`zvol_open`), while it reads from the pool. If the pool is
 //!   suspended, the open can hang, and with it all pools and `zpool clear`.
 //!
+//! All zvols share `zvol_state_lock`. The removal of any zvol holds it while it waits for the last close of any other
+//! (`zvol_remove_minors_impl`), and that waits for its own pool. No zvol can be opened or created meanwhile.
+//!
 //! Supports OpenZFS 2.1 to 2.4. Needs `CAP_SYS_ADMIN` and `/dev/zfs`. Nothing here mounts or shares a dataset, or starts an external
 //! program. Every change is on disk when the call returns.
 //!
@@ -73,7 +76,7 @@ pub use import::{Label, LastHost, host_id};
 pub use keys::{Encryption, KeyUser, WrappingKey};
 pub use lists::PIN;
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};
-pub use progress::{ZvolThreads, newest_group, unwritten_group};
+pub use progress::{ZvolThreads, late_group, newest_group, unwritten_group};
 pub use records::{Record, Records, ZVOL_DATA};
 pub use rewinds::{Counts, DebugLog, HistorySearch, Rewinds};
 pub use snapshot::{Destroy, Snapshot, SnapshotAndClones};

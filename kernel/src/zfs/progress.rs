@@ -8,6 +8,9 @@ use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::thread;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::attr::check_name;
 use crate::error::SysError;
@@ -20,15 +23,25 @@ const REGION_BYTES: u64 = 1 << 29;
 /// history of them (`zfs_txg_history=0`).
 pub fn unwritten_group(proc: &Path, pool: &str) -> Option<u64> {
     newest_first(&read_groups(proc, pool)?)
-        .take_while(|(_, state)| *state != "C")
-        .filter(|(_, state)| matches!(*state, "Q" | "W" | "S"))
-        .map(|(number, _)| number)
+        .take_while(|(.., state)| *state != "C")
+        .filter(|(.., state)| matches!(*state, "Q" | "W" | "S"))
+        .map(|(number, ..)| number)
         .min()
+}
+
+/// The [`unwritten_group`], if it was closed more than `limit` ago.
+pub fn late_group(proc: &Path, pool: &str, limit: Duration) -> Option<u64> {
+    let number = unwritten_group(proc, pool)?;
+    // A group is closed at the birth of the next one, which ZFS takes from this clock (`gethrtime`).
+    let now = Duration::try_from(clock_gettime(ClockId::MonotonicRaw)).ok()?;
+    let (groups, next) = (read_groups(proc, pool)?, number.checked_add(1)?);
+    let (_, closed, _) = newest_first(&groups).find(|(number, ..)| *number == next)?;
+    (now.saturating_sub(Duration::from_nanos(closed)) > limit).then_some(number)
 }
 
 /// The number of the newest transaction group; `None` if ZFS keeps no history of them.
 pub fn newest_group(proc: &Path, pool: &str) -> Option<u64> {
-    let (number, _) = newest_first(&read_groups(proc, pool)?).next()?;
+    let (number, ..) = newest_first(&read_groups(proc, pool)?).next()?;
     Some(number)
 }
 
@@ -39,11 +52,12 @@ fn read_groups(proc: &Path, pool: &str) -> Option<String> {
     Some(text)
 }
 
-/// The number and the state of each group.
-fn newest_first(groups: &str) -> impl Iterator<Item = (u64, &str)> {
+/// The number, the birth in nanoseconds and the state of each group.
+fn newest_first(groups: &str) -> impl Iterator<Item = (u64, u64, &str)> {
     groups.lines().rev().filter_map(|line| {
         let mut fields = line.split_ascii_whitespace();
-        Some((fields.next()?.parse().ok()?, fields.nth(1)?))
+        let mut number = || fields.next()?.parse().ok();
+        Some((number()?, number()?, fields.next()?))
     })
 }
 
@@ -177,6 +191,8 @@ mod tests {
             .unwrap();
             assert_eq!(unwritten_group(proc.path(), "tank"), expected);
             assert_eq!(newest_group(proc.path(), "tank"), newest);
+            assert_eq!(late_group(proc.path(), "tank", Duration::ZERO), expected);
+            assert_eq!(late_group(proc.path(), "tank", Duration::MAX), None);
         }
     }
 }

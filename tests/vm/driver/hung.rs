@@ -147,3 +147,44 @@ fn fault_a_pool_that_hangs_holds_up_no_other_and_catches_up() {
     hung.undo();
     fleet.assert_clean();
 }
+
+/// The work that follows each fence waits for the pool, and only eight volumes of a pool are reconciled at a time.
+#[test]
+fn fault_idle_volumes_of_a_hung_pool_are_fenced_and_hold_up_no_other_pool() {
+    let fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    let hung = Hung::make(storage);
+    let volumes = Vec::from_iter((0..10).map(|n| {
+        let wanted = Wanted::named(&format!("pvc-idle-{n}")).size(64 << 20);
+        let volume = fleet.create(&wanted.parameter("pool", "hung"));
+        volume.attach_and_mount("node0");
+        volume
+    }));
+    fleet.vm("node0").ok("sync").unwrap();
+    storage.ok("zpool sync").unwrap();
+
+    hung.hang();
+    let write = storage.spawn("zfs set test:written=yes hung").unwrap();
+    storage.ok("sleep 3").unwrap();
+    for volume in &volumes {
+        let begin = Instant::now();
+        volume.detach("node0").unwrap();
+        assert!(begin.elapsed() < FENCE_LIMIT, "{}", volume.id);
+    }
+    // The deletion of any zvol waits for the last close of any other, and then no zvol can be created.
+    for id in ["pvc-other", "pvc-next"] {
+        let other = fleet.create(&Wanted::named(id));
+        other.attach_and_mount("node1");
+        other.unmount_and_detach("node1");
+        other.delete();
+    }
+
+    hung.resume();
+    write.wait().unwrap();
+    for volume in &volumes {
+        volume.unmount_and_detach("node0");
+        volume.delete();
+    }
+    hung.undo();
+    fleet.assert_clean();
+}

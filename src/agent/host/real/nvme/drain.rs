@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use zvolt_kernel::block::{self, Requests};
 use zvolt_kernel::error::Errno;
+use zvolt_kernel::zfs;
 
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
@@ -102,11 +103,30 @@ pub(crate) fn still_busy(device: &Path, dataset: &str) -> Failure {
     )
 }
 
-/// Closes a zvol on a separate thread, because the last close waits until the pool has written all of its data (`zvol_last_close`).
-pub(crate) fn close_in_background<T: Send + 'static>(opened: T) {
+/// Closes a zvol on a separate thread, because the last close waits until the pool has written all of its data (`zvol_last_close`). It
+/// can block the zvols of all pools meanwhile, so it is put off while the pool seems to hang.
+pub(crate) fn close_in_background<T: Send + 'static>(opened: T, dataset: Option<&str>) {
+    // A pool that leaves gives only its own name. Before 2.2.7, its export would fail instead of waiting for an open zvol.
+    let pool = dataset.and_then(|dataset| Some(dataset.split_once('/')?.0.to_owned()));
+    let close = move || {
+        if let Some(pool) = pool {
+            await_late_group(&pool);
+        }
+        drop(opened);
+    };
     let closing = std::thread::Builder::new().name("zvol-close".into());
-    if let Err(error) = closing.spawn(move || drop(opened)) {
+    if let Err(error) = closing.spawn(close) {
         tracing::warn!(%error, "no thread could be started to close a zvol: it was closed in place");
+    }
+}
+
+fn await_late_group(pool: &str) {
+    let proc = Path::new("/proc");
+    let late = zfs::late_group(proc, pool, DRAIN_TIMEOUT);
+    let begin = Instant::now();
+    // Poll, because no event says that a transaction group is written. That adds little to the wait of a pool that is only slow.
+    while late.is_some() && zfs::unwritten_group(proc, pool) == late {
+        std::thread::park_timeout((begin.elapsed() / 16).clamp(FIRST_PAUSE, DRAIN_TIMEOUT));
     }
 }
 

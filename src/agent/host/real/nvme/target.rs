@@ -141,7 +141,7 @@ impl KernelTarget {
                 let namespaces = found.map(|s| s.namespaces).unwrap_or_default();
                 let opened = self.drain(&namespaces, dataset.as_deref(), deadline)?;
                 let removed = self.target.remove_namespace(nqn, *nsid);
-                drain::close_in_background(opened);
+                drain::close_in_background(opened, dataset.as_deref());
                 removed?;
                 self.note_closed(nqn, *nsid);
                 self.remove_if_guests_have_left(nqn, deadline)?;
@@ -274,7 +274,7 @@ impl KernelTarget {
         }
         let _target = self.access.target_lock.locked();
         let removed = self.target.remove_subsystem(nqn).map(drop);
-        drain::close_in_background(opened);
+        drain::close_in_background(opened, dataset);
         removed?;
         for namespace in &found.namespaces {
             self.note_closed(nqn, namespace.nsid);

@@ -20,6 +20,7 @@ use crate::agent::host::checks::Filesystems;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::KernelHost;
 use crate::model::volume::reason;
+use crate::zvols::refuse_suspended_pool_of;
 
 /// Whether the content of a zvol allows formatting it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,6 +100,8 @@ pub fn is_blank(device: &Path) -> Result<bool, Failure> {
 
 impl Filesystems for KernelHost {
     fn superblock(&self, dataset: &str, deadline: Instant) -> Result<Option<Superblock>, Failure> {
+        // This follows each fence, even in a pool that has failed.
+        refuse_suspended_pool_of(dataset)?;
         let zvol = match self.zvols.find(dataset)? {
             Some(zvol) => zvol,
             None => self.zvols.appear(dataset, deadline)?,
