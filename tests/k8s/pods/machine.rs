@@ -118,10 +118,20 @@ fn install(vm: &Vm) {
     forward_api_service(vm);
     install_units(vm);
     start_runtime(vm);
+    import_images(vm, |image| needs(vm, image));
+}
+
+/// Gives the storage host the images that only nodes have otherwise.
+pub(super) fn import_node_images() {
+    let storage = lab().vm("storage0");
+    import_images(storage, |image| !needs(storage, image));
+}
+
+fn import_images(vm: &Vm, is_wanted: impl Fn(&str) -> bool) {
     let images = env::var(IMAGES).expect("run these tests by `cargo lab test k8s`");
-    for image in images.lines().filter(|image| needs(vm, image)) {
+    for image in images.lines().filter(|image| is_wanted(image)) {
         let there = "/var/tmp/image.tar";
-        put(Path::new(image), there);
+        vm.put(Path::new(image), there).unwrap();
         let script = format!("{CTR} images import --local {there} && rm {there}");
         vm.ok(&script).unwrap();
     }

@@ -9,7 +9,7 @@ use serde_json::json;
 use zvolt_lab::durability::keep_caches;
 use zvolt_lab::{Vm, stall};
 
-use super::fixture::{Cluster, Mode};
+use super::fixture::{CONSUMER_LABEL, Cluster, Mode};
 use super::machine;
 use crate::fixture::kubernetes::{DRIVER, in_release};
 use crate::fixture::machines::{MACHINES, lab};
@@ -116,6 +116,13 @@ fn an_ext4_error_and_a_successor_on_the_same_node(cluster: &mut Cluster) {
 
 /// The agent's container does not have these mounts. The writers are stopped, so that the rollback takes no record back.
 fn a_rollback_under_pods_on_the_storage_host(cluster: &mut Cluster) {
+    let (label, yes) = CONSUMER_LABEL;
+    let run_driver = |value: Option<&str>| {
+        let labels = json!({"metadata": {"labels": {label: value}}});
+        cluster.objects.patch("/api/v1/nodes/storage0", &labels);
+    };
+    machine::import_node_images();
+    run_driver(Some(yes));
     let wanted = [(Kind::StatefulSet, EXT4), (Kind::Deployment, XFS)];
     let mut both = start(&cluster.objects, "local", "storage0", wanted);
     storage().ok("pkill -STOP -x perl").unwrap();
@@ -127,6 +134,8 @@ fn a_rollback_under_pods_on_the_storage_host(cluster: &mut Cluster) {
     }
     both.iter_mut().for_each(Workload::assert_healed);
     finish(both);
+    run_driver(None);
+    cluster.wait_for_drivers(&[]);
 }
 
 /// The Volumes go back to a state without admissions, as with a restore of etcd. So the agent ends the shares that are mounted.
