@@ -80,6 +80,8 @@ struct RunningReconcile {
     tracker_id: u64,
     lane: Lane,
     scope: Scope,
+    /// Whether a fence was waiting for it.
+    has_fence: bool,
 }
 
 /// An event that the queue has waited for.
@@ -312,6 +314,11 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         // Compare the IDs, because the object may have been replaced by a new one with the same name.
         let tracker = self.trackers.get_mut(&name);
         if let Some(tracker) = tracker.filter(|tracker| Some(tracker.id) == id) {
+            // If the store failed, the fence may still be due, although the state that was read last needs none.
+            let has_fence = finished.as_ref().is_some_and(|run| run.has_fence);
+            if has_fence && outcome.object.is_none() && outcome.retry {
+                self.fences.insert(name.clone());
+            }
             // During the pause before a retry, the object would look settled.
             if effects.is_cut_short {
                 tracker.request();
@@ -401,9 +408,9 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
                 tracker_id,
                 lane: lane.clone(),
                 scope,
+                has_fence: self.fences.remove(&object),
             };
             self.running.insert(object.clone(), running);
-            self.fences.remove(&object);
             match scope {
                 Scope::All => (queue.running, queue.moved_at) = (queue.running + 1, Instant::now()),
                 Scope::Fence => queue.overtaking += 1,
@@ -420,10 +427,12 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
     }
 }
 
-/// The lane of an object. All objects whose state could not be read share the default lane.
+/// The lane of an object. A failure of the store does not change it, or the objects of a hung pool could hold up those of other pools.
 fn lane_of<T: Reconciled>(tracker: &Tracker<T>) -> Lane {
-    tracker.latest().map_or_else(Lane::default, |object| Lane {
-        pool: object.pool().to_owned(),
-        exists: object.was_ready() && !object.is_deleting(),
-    })
+    tracker
+        .last_read()
+        .map_or_else(Lane::default, |object| Lane {
+            pool: object.pool().to_owned(),
+            exists: object.was_ready() && !object.is_deleting(),
+        })
 }

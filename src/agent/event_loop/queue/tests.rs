@@ -63,13 +63,12 @@ async fn an_existing_volume_does_not_wait_for_creations_or_deletions() {
     assert_eq!(running, ["new", "used"]);
 }
 
-/// A queue whose lanes are all taken for good, and in which three volumes wait. Only `v` has to be taken from another machine.
+/// A queue in which three volumes wait for a lane that is taken for good. Only `v` has to be taken from another machine.
 fn stalled(host: &SimHost) -> (Queue<Volume, MemoryStore, SimHost>, Arc<MemoryStore>) {
     let (mut queue, store) = queue(host);
     let (pool, exists) = ("tank".into(), true);
-    for lane in [Lane { pool, exists }, Lane::default()] {
-        queue.lanes.entry(lane).or_default().running = 1;
-    }
+    let lane = queue.lanes.entry(Lane { pool, exists }).or_default();
+    lane.running = 1;
     for (name, host) in [
         ("idle", None),
         ("local", Some("storage0")),
@@ -84,8 +83,8 @@ fn stalled(host: &SimHost) -> (Queue<Volume, MemoryStore, SimHost>, Arc<MemorySt
     (queue, store)
 }
 
-/// Waits for the next reconcile, which must be that of `v`, and for its end.
-async fn run_fence(queue: &mut Queue<Volume, MemoryStore, SimHost>) {
+/// Waits for the next reconcile, which must be the fence of `v`.
+async fn start_fence(queue: &mut Queue<Volume, MemoryStore, SimHost>) {
     let (_store, changes) = tokio::sync::mpsc::unbounded_channel();
     queue.watch = Watch(changes);
     while queue.running.is_empty() {
@@ -93,6 +92,11 @@ async fn run_fence(queue: &mut Queue<Volume, MemoryStore, SimHost>) {
         queue.handle(event.unwrap()).unwrap();
     }
     assert_eq!(Vec::from_iter(queue.running.keys()), ["v"]);
+    assert!(matches!(queue.running["v"].scope, Scope::Fence));
+}
+
+async fn run_fence(queue: &mut Queue<Volume, MemoryStore, SimHost>) {
+    start_fence(queue).await;
     queue.next_finished().await.unwrap();
 }
 
@@ -121,19 +125,42 @@ async fn a_fence_overtakes_again_after_an_outage_of_the_store() {
     assert!(fenced.status.published_initiators.is_empty());
 }
 
+/// While the watch lags, the tracker keeps only the version of an event. The state that it has read last needs no fence then.
+#[tokio::test(start_paused = true)]
+async fn a_fence_overtakes_again_after_its_volume_could_not_be_read() {
+    let (mut queue, store) = stalled(&SimHost::default());
+    let detached = store.volumes.find("v").unwrap();
+    let mut attached = detached.clone();
+    attached.status.published_initiators.clear();
+    attached.metadata.resource_version = "older".into();
+    queue.forget("v");
+    queue.add_as_listed(attached);
+    queue.handle_change(Arc::new(detached));
+
+    start_fence(&mut queue).await;
+    queue.tasks.join_next().await.unwrap().unwrap();
+    queue.handle_finished(unread(true));
+    start_fence(&mut queue).await;
+}
+
+/// The outcome of a reconcile of `v` whose read failed (`retry`) or found nothing.
+fn unread(retry: bool) -> Outcome<Volume> {
+    Outcome {
+        name: "v".into(),
+        object: None,
+        outdated: None,
+        versions: Vec::new(),
+        retry,
+        effects: Effects::default(),
+    }
+}
+
 #[tokio::test]
 async fn an_object_that_was_deleted_before_the_watch_began_is_settled() {
     let (mut queue, _store) = queue(&SimHost::default());
     queue.add_as_listed(volume("v"));
     assert!(queue.has_unsettled(|_| true));
-    queue.handle_finished(Outcome {
-        name: "v".into(),
-        object: None,
-        outdated: None,
-        versions: Vec::new(),
-        retry: false,
-        effects: Effects::default(),
-    });
+    queue.handle_finished(unread(false));
     assert!(!queue.has_unsettled(|_| true));
     queue.next_finished().await.unwrap();
 }
