@@ -13,6 +13,7 @@ use zvolt_kernel::nvmet::ObservedSubsystem;
 use zvolt_kernel::{block, nfsd, process, zfs};
 
 use self::reserve::reserve_disks;
+use super::nvme::drain::DRAIN_TIMEOUT;
 use super::zfs_errors::zfs_failure;
 use super::{KernelHost, shutdown};
 use crate::agent::host::dataset::pool_of;
@@ -98,13 +99,21 @@ impl PoolHost for KernelHost {
         self.ended_admissions.flush(Some(name), deadline);
         let had_shares = self.nfs.let_go_of(name)?;
         let zfs = self.zfs.with_deadline(deadline);
-        let end = deadline.min(Instant::now() + REQUEST_LIMIT);
+        let limit = if had_shares {
+            REQUEST_LIMIT
+        } else {
+            2 * DRAIN_TIMEOUT
+        };
+        let end = deadline.min(Instant::now() + limit);
         loop {
             match zfs.export(name) {
-                // A running NFS request keeps its dataset mounted, and not every kernel reports when the request ends. So retry.
-                Err(zfs::Error::Busy { .. }) if had_shares && Instant::now() < end => {
+                // A running NFS request keeps its dataset mounted, and not every kernel reports when the request ends. Before ZFS 2.2.7,
+                // an open zvol also fails the export, and we may still hold one that was fenced while the pool hung. So retry.
+                Err(zfs::Error::Busy { .. }) if Instant::now() < end => {
                     std::thread::park_timeout(PAUSE);
-                    self.nfs.release_datasets()?;
+                    if had_shares {
+                        self.nfs.release_datasets()?;
+                    }
                 }
                 Err(error) => return Err(zfs_failure(error)),
                 Ok(()) => break,
