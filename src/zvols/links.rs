@@ -1,4 +1,4 @@
-//! Finds the bases of volumes among udev's links below `/dev/zvol`, for those who cannot ask ZFS.
+//! Finds zvols and the bases of volumes among udev's links below `/dev/zvol`, for those who cannot ask ZFS.
 
 use std::fs;
 use std::path::Path;
@@ -24,6 +24,30 @@ pub fn linked_bases(dev: &Path, pool: &str) -> Vec<String> {
         }
     }
     bases
+}
+
+/// The first wanted zvol that has a link, at any depth below the dataset `below`. If that is empty, it searches all pools.
+pub(super) fn find_linked(
+    dev: &Path,
+    below: &str,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Option<String> {
+    let root = dev.join("zvol");
+    let mut folders = vec![root.join(below)];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            let path = entry.path();
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                folders.push(path);
+                continue;
+            }
+            let dataset = path.strip_prefix(&root).ok().and_then(Path::to_str);
+            if let Some(dataset) = dataset.filter(|dataset| is_wanted(dataset)) {
+                return Some(dataset.to_owned());
+            }
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -191,24 +191,23 @@ impl Zvols {
 
     /// Finds the dataset of an imported volume. It can be anywhere in any pool, so this walks all links below `/dev/zvol`.
     fn linked_import(&self, handle: &str) -> Option<String> {
-        let root = self.dev.join("zvol");
-        let mut folders = vec![root.clone()];
-        while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-                let path = entry.path();
-                if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                    folders.push(path);
-                    continue;
-                }
-                let dataset = path.strip_prefix(&root).ok().and_then(Path::to_str);
-                let dataset =
-                    dataset.filter(|d| names::import_handle(d).as_deref() == Some(handle));
-                if let Some(dataset) = dataset {
-                    return Some(dataset.to_owned());
-                }
-            }
-        }
-        None
+        links::find_linked(&self.dev, "", |dataset| {
+            names::import_handle(dataset).as_deref() == Some(handle)
+        })
+    }
+
+    /// Finds a zvol of this pool whose device ZFS will remove as soon as it is closed. Fails while the pool is suspended.
+    pub fn find_being_removed(&self, pool: &str) -> Result<Option<String>, SysError> {
+        refuse_suspended_pool_of(pool)?;
+        Ok(links::find_linked(&self.dev, pool, |dataset| {
+            let opened = block::open(&self.dev.join("zvol").join(dataset));
+            opened.is_err_and(|error| error.errno == Errno::ENXIO)
+        }))
+    }
+
+    /// Like [`Self::is_linked`], and the device still exists: udev removes a link only some time after its device.
+    pub fn has_linked_device(&self, dataset: &str) -> bool {
+        self.dev.join("zvol").join(dataset).exists()
     }
 
     /// Whether udev has made the link of the zvol, which makes a scan unnecessary.

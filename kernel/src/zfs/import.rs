@@ -128,8 +128,8 @@ impl Zfs {
         pending.wait(deadline)
     }
 
-    /// Exports a pool, after unmounting its filesystems. [`Error::Busy`] when one of them is in use. The kernel waits until every zvol is
-    /// closed, and the pool cannot be used meanwhile: make sure first that nothing keeps a zvol open for long.
+    /// Exports a pool, after unmounting its filesystems. [`Error::Busy`] when one of them is in use. From 2.2.7 to 2.4.3, the kernel waits
+    /// until every zvol is closed, and the pool cannot be used meanwhile: make sure first that nothing keeps a zvol open for long.
     pub fn export(&self, pool: &str) -> Result<(), Error> {
         let name = name::dataset(pool)?;
         let own = pool.to_owned();

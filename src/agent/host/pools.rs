@@ -19,6 +19,8 @@ pub trait PoolHost: ClaimedPools {
     fn import_pool(&self, name: &str, guid: u64, deadline: Instant) -> Result<(), Failure>;
     /// Exports a pool that nodes can no longer reach. NFS clients lose their locks, even if the export fails.
     fn export_pool(&self, name: &str, deadline: Instant) -> Result<(), Failure>;
+    /// Brings back the devices that a failed export has taken from these zvols of a pool. Fails while that export still runs.
+    fn restore_devices(&self, pool: &str, zvols: &[String]) -> Result<(), Failure>;
     /// Fails while a zvol of the pool is used on this host itself.
     fn check_pool_unused(&self, name: &str) -> Result<(), Failure>;
     /// Whether all of the pool's addresses are assigned to this host.

@@ -196,6 +196,14 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let mut volumes = complete.await?;
         volumes.retain(|volume| self.is_in_pool(volume, pool, guid));
         let mut volumes: Vec<Arc<Volume>> = volumes.into_iter().map(Arc::new).collect();
+        // Also for a pool that was only found: the agent may have restarted right after the failed export.
+        if !matches!(arrival, Arrival::Import(..)) {
+            let zvols = volumes.iter().filter(|volume| volume.is_zvol());
+            let zvols = Vec::from_iter(zvols.map(|volume| volume.dataset()));
+            let name = pool.to_owned();
+            let restore = self.blocking(move |this| this.host.restore_devices(&name, &zvols));
+            timeline.wait("zvols.restore", restore).await?;
+        }
         let name = pool.to_owned();
         let groups = self
             .site

@@ -13,6 +13,7 @@ mod forget;
 mod hosts;
 mod imports;
 mod life;
+mod lost_devices;
 mod marks;
 mod mixed_versions;
 mod moved_keys;

@@ -191,6 +191,9 @@ pub(super) fn restore_disk() -> String {
 impl Drop for Pair {
     fn drop(&mut self) {
         for agent in &self.agents {
+            // Tests keep the pool busy for as long as that file exists.
+            let release = "udevadm control --start-exec-queue; rm /run/held && sleep 3";
+            let _ = agent.vm().run(release);
             let _ = agent.stop();
             let _ = agent.vm().run(&restore_disk());
         }

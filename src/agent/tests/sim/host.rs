@@ -258,6 +258,10 @@ impl PoolHost for SimHost {
         Ok(())
     }
 
+    fn restore_devices(&self, _pool: &str, _zvols: &[String]) -> Result<(), Failure> {
+        Ok(())
+    }
+
     fn check_pool_unused(&self, _name: &str) -> Result<(), Failure> {
         self.record("pool.unused".into())
     }

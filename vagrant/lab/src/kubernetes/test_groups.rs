@@ -116,6 +116,7 @@ impl Needs {
             two_hosts: [
                 "pools",
                 "durability",
+                "lost_devices",
                 "reservations",
                 "mixed_versions",
                 "moves",

@@ -106,7 +106,7 @@ pub(crate) fn still_busy(device: &Path, dataset: &str) -> Failure {
 /// Closes a zvol on a separate thread, because the last close waits until the pool has written all of its data (`zvol_last_close`). It
 /// can block the zvols of all pools meanwhile, so it is put off while the pool seems to hang.
 pub(crate) fn close_in_background<T: Send + 'static>(opened: T, dataset: Option<&str>) {
-    // A pool that leaves gives only its own name. Before 2.2.7, its export would fail instead of waiting for an open zvol.
+    // A pool that leaves gives only its own name. Before 2.2.7 and from 2.4.4, its export would fail instead of waiting for an open zvol.
     let pool = dataset.and_then(|dataset| Some(dataset.split_once('/')?.0.to_owned()));
     let close = move || {
         if let Some(pool) = pool {

@@ -1,6 +1,7 @@
 //! Implements `PoolHost` on the real kernel: imports and exports pools, and moves their addresses.
 
 mod claim;
+mod devices;
 pub(crate) mod reserve;
 pub(crate) mod seen;
 
@@ -107,8 +108,8 @@ impl PoolHost for KernelHost {
         let end = deadline.min(Instant::now() + limit);
         loop {
             match zfs.export(name) {
-                // A running NFS request keeps its dataset mounted, and not every kernel reports when the request ends. Before ZFS 2.2.7,
-                // an open zvol also fails the export, and we may still hold one that was fenced while the pool hung. So retry.
+                // A running NFS request keeps its dataset mounted, and not every kernel reports when the request ends. In some releases
+                // of ZFS, an open zvol also fails the export, and we may still hold one that was fenced while the pool hung. So retry.
                 Err(zfs::Error::Busy { .. }) if Instant::now() < end => {
                     std::thread::park_timeout(PAUSE);
                     if had_shares {
@@ -122,6 +123,10 @@ impl PoolHost for KernelHost {
         self.nfs.forget_fences(name);
         self.ended_admissions.abandon(name);
         Ok(())
+    }
+
+    fn restore_devices(&self, pool: &str, zvols: &[String]) -> Result<(), Failure> {
+        devices::restore(self, pool, zvols)
     }
 
     fn check_pool_unused(&self, name: &str) -> Result<(), Failure> {

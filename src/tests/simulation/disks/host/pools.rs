@@ -169,6 +169,10 @@ impl PoolHost for SimHost {
         never_moves()
     }
 
+    fn restore_devices(&self, _: &str, _: &[String]) -> Result<(), Failure> {
+        never_moves()
+    }
+
     fn check_pool_unused(&self, _: &str) -> Result<(), Failure> {
         never_moves()
     }
