@@ -100,5 +100,14 @@ fn slow_a_zvol_that_only_lacks_its_link_costs_no_other_its_device() {
     writer.wait_for_progress().unwrap();
     writer.finish_and_check(lab()).unwrap();
     idle.unmount_and_detach("node1");
+
+    // Here it is not an export that waits for a zvol to be closed, and only a detach can close it.
+    pair.agents[0].stop().unwrap();
+    let change = format!(
+        "zfs set volmode=none {parent}/{} && zfs set volmode=dev {parent}/{} && sleep 15",
+        idle.id, used.id
+    );
+    first.ok(&change).unwrap();
+    pair.agents[0].start().unwrap();
     used.unmount_and_detach("node0");
 }

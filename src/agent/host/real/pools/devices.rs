@@ -15,7 +15,10 @@ const VOLMODE: &str = "volmode";
 /// Makes ZFS create the missing devices of these zvols. They appear a little later.
 pub(super) fn restore(host: &KernelHost, pool: &str, zvols: &[String]) -> Result<(), Failure> {
     let is_unlinked = |zvol: &&String| !host.zvols.has_linked_device(zvol);
-    let unlinked = Vec::from_iter(zvols.iter().filter(is_unlinked));
+    let mut unlinked = Vec::from_iter(zvols.iter().filter(is_unlinked));
+    let has_lost_all = unlinked.len() == zvols.len();
+    // An ordinary start must end here. What follows opens every zvol of the pool, and the pool may hang.
+    unlinked.retain(|zvol| needs_device(host, zvol));
     if unlinked.is_empty() {
         return Ok(());
     }
@@ -28,11 +31,10 @@ pub(super) fn restore(host: &KernelHost, pool: &str, zvols: &[String]) -> Result
             ),
         ));
     }
-    let has_lost_all = unlinked.len() == zvols.len();
     let mut parents = BTreeSet::new();
     let mut restore_one = |zvol: &str| -> Result<(), Failure> {
         let parent = names::handle_of_zvol(zvol).and_then(|_| Some(zvol.rsplit_once('/')?.0));
-        if parent.is_some_and(|parent| parents.contains(parent)) || !needs_device(host, zvol)? {
+        if parent.is_some_and(|parent| parents.contains(parent)) {
             return Ok(());
         }
         // Each write waits for the pool, so we prefer one for all zvols. But with `volmode=default`, ZFS also replaces the devices that
@@ -59,13 +61,11 @@ fn has_volmode_dev(host: &KernelHost, dataset: &str) -> bool {
     properties.is_ok_and(|all| all.get(VOLMODE).is_some_and(|mode| mode == "dev"))
 }
 
-fn needs_device(host: &KernelHost, zvol: &str) -> Result<bool, Failure> {
-    let properties = match host.zfs.properties(zvol) {
-        Err(zfs::Error::NotFound { .. }) => return Ok(false),
-        found => found.map_err(zfs_failure)?,
-    };
-    let is_hidden = properties.get(VOLMODE).is_some_and(|mode| mode == "none");
-    Ok(!is_hidden && zfs::locked_by(&properties).is_none())
+/// A zvol that is hidden, locked or not created yet needs none. Nor does one that cannot be read, because it cannot be exported either.
+fn needs_device(host: &KernelHost, zvol: &str) -> bool {
+    host.zfs.properties(zvol).is_ok_and(|all| {
+        all.get(VOLMODE).is_none_or(|mode| mode != "none") && zfs::locked_by(&all).is_none()
+    })
 }
 
 /// ZFS creates the missing devices below a dataset whenever its `volmode` is written, even with the value that it has.
