@@ -17,6 +17,8 @@ pub trait Filesystems {
     fn superblock(&self, dataset: &str, deadline: Instant) -> Result<Option<Superblock>, Failure>;
     /// Whether a mount, a program or another device on this host has the zvol for itself.
     fn is_held(&self, dataset: &str) -> Result<bool, Failure>;
+    /// Gives a zvol that nobody uses the content of its snapshot, whose device must appear by `deadline`. This reads all of both.
+    fn copy_back(&self, snapshot: &str, deadline: Instant) -> Result<(), Failure>;
     /// Runs e2fsck on a zvol that nobody uses.
     fn repair_ext4(&self, dataset: &str) -> Result<Repair, Failure>;
 }
@@ -79,12 +81,16 @@ pub fn is_for_check(snapshot: &Snapshot) -> bool {
     user_property(snapshot, CHECK).is_some()
 }
 
-/// Refuses a snapshot of a dataset that a check may still roll back. It would have half a repair, and keep the check from being undone.
+/// Whether the check that took this snapshot has not ended, whatever the filesystem's mount stamp is now.
+pub fn is_unfinished(snapshot: &Snapshot) -> bool {
+    user_property(snapshot, CHECK).is_some_and(|record| !record.starts_with("ended:"))
+}
+
+/// Refuses a snapshot of a dataset that a check may still roll back. It would have half a repair, and make the check slow to undo.
 pub fn allow_snapshot(host: &impl Snapshots, dataset: &str, guid: u64) -> Result<(), Failure> {
     let name = snapshot_name(dataset, guid);
-    let found = host.snapshot(&name)?;
-    match found.as_ref().and_then(|own| user_property(own, CHECK)) {
-        Some(record) if !record.starts_with("ended:") => Err(Failure::transient(
+    match host.snapshot(&name)? {
+        Some(own) if is_unfinished(&own) => Err(Failure::transient(
             reason::BUSY,
             format!(
                 "the filesystem of {dataset} is being checked: the snapshot follows after that; if you have repaired it yourself, destroy {name}"

@@ -121,13 +121,13 @@ fn assert_recovers(volume: &TestVolume<'_>, written: &Written) {
     volume.unmount_and_detach("node0");
 }
 
-/// Makes the pool run full just when e2fsck starts.
+/// Makes the pool run full just when e2fsck starts, and runs a script when that has ended.
 struct FillingE2fsck(&'static Vm);
 
 impl FillingE2fsck {
-    fn install(host: &'static Vm) -> Self {
+    fn install(host: &'static Vm, after: &str) -> Self {
         let script = format!(
-            "#!/bin/bash\nPATH=/usr/sbin:/usr/bin\n{}\nexec /var/tmp/e2fsck \"$@\"\n",
+            "#!/bin/bash\nPATH=/usr/sbin:/usr/bin\n{}\n/var/tmp/e2fsck \"$@\"\nstatus=$?\n{after}\nexit $status\n",
             fill_pool()
         );
         host.ok(&format!(
@@ -160,7 +160,7 @@ fn fault_a_check_waits_for_room_and_is_undone_if_its_writes_fail() {
     let checksum = format!("dd if=/dev/zvol/{ZVOL} bs=1M iflag=direct status=none | cksum");
     let before = on_host(&volume, &checksum);
 
-    let filling = FillingE2fsck::install(fleet.vm("storage0"));
+    let filling = FillingE2fsck::install(fleet.vm("storage0"), "");
     on_host(&volume, &leave(20));
     assert_waits(&volume, "was undone");
     drop(filling);
@@ -168,6 +168,48 @@ fn fault_a_check_waits_for_room_and_is_undone_if_its_writes_fail() {
 
     on_host(&volume, &leave(200));
     assert_recovers(&volume, &written);
+    finish(&volume);
+}
+
+/// sanoid and the like take their snapshots at any time. A rollback would have to destroy them.
+#[test]
+fn slow_fault_a_check_is_undone_although_another_tool_has_taken_a_snapshot() {
+    let fleet = Fleet::fresh();
+    let _pool = PoolGuard;
+    let (volume, written) = in_use(&fleet, "thin");
+    abort_in_full_pool(&volume);
+    volume.unmount_and_detach("node0");
+    assert_waits(&volume, "pool small on storage0, or a quota in it, is full");
+    let checksum = format!("dd if=/dev/zvol/{ZVOL} bs=1M iflag=direct status=none | cksum");
+    let before = on_host(&volume, &checksum);
+
+    // The failed run also spoils the journal and the inodes. The pool is left with too little room for another.
+    let after = format!(
+        "zfs set reservation=none small/taken && dd if=/dev/urandom of=/dev/zvol/{ZVOL} bs=1M seek=1 count=4 conv=fsync status=none && \
+         zfs snapshot {ZVOL}@hourly && zfs set reservation=1M small/taken && {}",
+        leave_without_reserve(1)
+    );
+    let filling = FillingE2fsck::install(fleet.vm("storage0"), &after);
+    on_host(&volume, &leave(20));
+    assert_waits(&volume, "undoing it needs room");
+    drop(filling);
+    assert_ne!(on_host(&volume, &checksum), before);
+
+    on_host(&volume, &leave(200));
+    WAIT.until("the node is admitted", || volume.attach("node0"));
+    // The snapshot before the second run shows what was copied back.
+    let copy = format!(
+        "zfs clone $(zfs list -Ho name -t snapshot {ZVOL} | grep @check) small/copy && udevadm settle && \
+         until [ -b /dev/zvol/small/copy ]; do sleep 1; done && {} && udevadm settle && zfs destroy small/copy",
+        checksum.replace(ZVOL, "small/copy")
+    );
+    assert_eq!(on_host(&volume, &copy), before);
+    assert_recovers(&volume, &written);
+    assert_eq!(
+        on_host(&volume, &format!("zfs get -Ho value snapdev {ZVOL}")).trim(),
+        "hidden"
+    );
+    on_host(&volume, &format!("zfs destroy {ZVOL}@hourly"));
     finish(&volume);
 }
 

@@ -185,7 +185,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         self.destroy_bookmarks(source, |_, _| labels.is_empty())
     }
 
-    /// Fails while e2fsck works on the zvol. A copy must not get that state, and a newer snapshot would keep the check from being undone.
+    /// Fails while e2fsck works on the zvol. A copy must not get that state, and a newer snapshot would make the check slow to undo.
     pub(super) fn check_not_in_repair(&self, source: &Source) -> Result<(), Failure> {
         checks::allow_snapshot(self.copies.host(), &source.name, source.dataset.guid)
     }

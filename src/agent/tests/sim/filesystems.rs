@@ -9,6 +9,7 @@ use super::SimHost;
 use crate::agent::host::checks::Filesystems;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::zfs::Datasets as _;
+use crate::model::names;
 
 /// The property in which a simulated zvol keeps the state of its ext4.
 const STATE: &str = "ext4-state";
@@ -41,6 +42,18 @@ impl Filesystems for SimHost {
 
     fn is_held(&self, dataset: &str) -> Result<bool, Failure> {
         Ok(self.world.lock().unwrap().held_here.contains(dataset))
+    }
+
+    fn copy_back(&self, snapshot: &str, _: Instant) -> Result<(), Failure> {
+        self.record("zvol.copy-back".into())?;
+        let (dataset, component) = names::split_snapshot(snapshot);
+        let mut world = self.world.lock().unwrap();
+        world.assert_not_exported(dataset);
+        let zvol = world.zvols.get_mut(dataset).unwrap();
+        assert_eq!(zvol.properties["snapdev"], "visible");
+        let source = zvol.snapshots.iter().find(|s| s.component == component);
+        (zvol.content, zvol.written) = source.map(|s| (s.content, s.written)).unwrap();
+        Ok(())
     }
 
     fn repair_ext4(&self, dataset: &str) -> Result<Repair, Failure> {

@@ -1,7 +1,8 @@
 //! Checks an ext4 between two admissions, if it has errors or was not unmounted cleanly.
 //!
 //! e2fsck empties the journal even if it could not replay it. So it runs only when the pool has room, and after a snapshot. The zvol is
-//! rolled back if a write has failed. Otherwise the snapshot stays until the superblock shows a new mount.
+//! rolled back if a write has failed. If another tool has taken a snapshot meanwhile, ours is copied back instead. After a check that has
+//! ended, the snapshot stays until the superblock shows a new mount.
 //!
 //! The superblock and the snapshot have the whole state. The condition `Checked` shows it, and makes a new agent look at them. The
 //! superblock is read after each fence, so that a publish need not do it.
@@ -188,7 +189,9 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         let (truth, reason) = match verdict {
             Verdict::Clear => return Ok(report(volume, None)),
             Verdict::AwaitsMount => ("True", reason::RECONCILED),
-            Verdict::AwaitsRoom | Verdict::AwaitsReservation => ("False", reason::NO_SPACE),
+            Verdict::AwaitsRoom | Verdict::AwaitsRoomToUndo | Verdict::AwaitsReservation => {
+                ("False", reason::NO_SPACE)
+            }
             Verdict::BeyondRepair | Verdict::Unfinished => ("False", reason::NEEDS_REPAIR),
         };
         if let Some(work) = report(volume, Some((truth, reason, &message))) {
@@ -199,7 +202,9 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             self.needs_retry |= volume.status.mapped_initiators.iter().any(|m| !m.read_only);
         } else if verdict == Verdict::AwaitsReservation {
             self.needs_retry = true;
-        } else if verdict == Verdict::Unfinished || is_awaited(volume) {
+        } else if matches!(verdict, Verdict::Unfinished | Verdict::AwaitsRoomToUndo)
+            || is_awaited(volume)
+        {
             return Err(Failure::transient(reason, message));
         }
         self.needs_retry |= verdict == Verdict::AwaitsRoom;

@@ -13,7 +13,8 @@ pub(super) struct Seen {
     pub space: Space,
     /// The snapshot from before a check.
     pub snapshot: Option<Snapshot>,
-    /// Whether a rollback to it would undo nothing but the check: the zvol has no newer snapshot, and has not grown.
+    /// Whether a rollback to it would undo nothing but the check: the zvol has no newer snapshot, and has not grown. Otherwise the
+    /// snapshot is copied back instead.
     pub can_roll_back: bool,
     /// Whether a node is admitted, or something on this host holds the zvol.
     pub is_used: bool,
@@ -52,8 +53,10 @@ pub(super) enum Verdict {
     AwaitsRoom,
     /// It has errors that only a person can repair.
     BeyondRepair,
-    /// A check has not ended, and can neither go on nor be undone now.
+    /// A check has not ended, and something uses the zvol.
     Unfinished,
+    /// A check has to be undone by copying its snapshot back, and the pool has no room for that.
+    AwaitsRoomToUndo,
 }
 
 /// An ext4 that was aborted may have failed to record its error, or have it only in its journal. But it never marks that journal as empty.
@@ -97,7 +100,8 @@ pub(super) fn next(seen: &Seen) -> Next {
         Some(Stage::Ended) if filesystem.has_errors => Next::Stop(Verdict::BeyondRepair),
         Some(Stage::Ended) => Next::Stop(Verdict::AwaitsMount),
         // An interrupted run may have emptied the journal without replaying it, and a second run would not notice.
-        Some(_) if seen.is_used || !seen.can_roll_back => Next::Stop(Verdict::Unfinished),
+        Some(_) if seen.is_used => Next::Stop(Verdict::Unfinished),
+        Some(_) if !seen.can_roll_back && !has_room => Next::Stop(Verdict::AwaitsRoomToUndo),
         Some(Stage::Started(MOST_ATTEMPTS)) if has_room => Next::GiveUp,
         Some(Stage::Started(attempt)) if has_room => Next::Repeat(attempt + 1),
         Some(_) => Next::Undo,
@@ -203,9 +207,11 @@ mod tests {
             next_at(spoiled, |s| s.filesystem.has_errors = false),
             Next::Undo
         );
+        assert_eq!(next_at(spoiled, |s| s.can_roll_back = false), Next::Undo);
         assert_eq!(
-            next_at(spoiled, |s| s.can_roll_back = false),
-            Next::Stop(Verdict::Unfinished)
+            next_at(spoiled, |s| (s.can_roll_back, s.space.available) =
+                (false, 0)),
+            Next::Stop(Verdict::AwaitsRoomToUndo)
         );
     }
 

@@ -22,6 +22,9 @@ use crate::ops::Step as _;
 use crate::ops::clock;
 use crate::store::{Store, time};
 
+/// The property that gives the snapshots of a zvol devices.
+const SNAPDEV: &str = "snapdev";
+
 pub(super) struct Check<'a, 'p, S, H> {
     pub pass: &'a mut Pass<'p, S, H>,
     pub volume: &'a Volume,
@@ -128,19 +131,19 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
                 self.run_e2fsck(seen)?;
             }
             Next::Repeat(attempt) => {
-                self.roll_back()?;
+                self.undo(seen)?;
                 self.record(Stage::Started(attempt), seen)?;
                 self.run_e2fsck(seen)?;
             }
             Next::GiveUp => {
-                self.roll_back()?;
+                self.undo(seen)?;
                 self.record(Stage::Ended, seen)?;
             }
             Next::Undo => {
-                self.roll_back()?;
+                self.undo(seen)?;
                 self.discard()?;
             }
-            Next::Discard => match self.discard() {
+            Next::Discard => match self.end_copy(seen).and_then(|()| self.discard()) {
                 // A hold or a clone of somebody else keeps the snapshot. That must not keep the volume from its pods.
                 Err(error) if error.reason == reason::BUSY && !seen.filesystem.has_errors => {
                     return Ok(Some(Verdict::AwaitsMount));
@@ -234,10 +237,38 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
         })
     }
 
-    fn roll_back(&mut self) -> Result<(), Failure> {
-        self.act(DatasetAct::Rollback {
-            snapshot: self.snapshot(),
-        })
+    /// Gives the zvol the content that it had before the check.
+    fn undo(&mut self, seen: &Seen) -> Result<(), Failure> {
+        let snapshot = self.snapshot();
+        if seen.can_roll_back {
+            self.end_copy(seen)?;
+            return self.act(DatasetAct::Rollback { snapshot });
+        }
+        self.set(SNAPDEV, "visible")?;
+        let (host, deadline) = (&self.pass.reconciler.host, self.pass.deadline);
+        let copy = || host.copy_back(&snapshot, deadline);
+        let copied = self.pass.operation.timeline.step("zvol.copy-back", copy);
+        self.pass.renew_deadline();
+        let hidden = self.set(SNAPDEV, "");
+        copied.map_err(|error| {
+            let spec = &self.volume.spec;
+            let message = format!(
+                "the check of its ext4 is not undone yet: {}; if this goes on although pool {} has room, run zfs rollback -r {snapshot} \
+                 on {}, which destroys the newer snapshots",
+                error.message, spec.pool, spec.owner_node
+            );
+            Failure::transient(reason::NEEDS_REPAIR, message)
+        })?;
+        hidden
+    }
+
+    /// Takes the devices from the snapshots, in case an agent was killed while it copied one back.
+    fn end_copy(&mut self, seen: &Seen) -> Result<(), Failure> {
+        let is_unfinished = seen.snapshot.as_ref().is_some_and(checks::is_unfinished);
+        match is_unfinished && self.dataset.own.contains_key(SNAPDEV) {
+            true => self.set(SNAPDEV, ""),
+            false => Ok(()),
+        }
     }
 
     pub(super) fn discard(&mut self) -> Result<(), Failure> {
@@ -252,10 +283,15 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
     }
 
     fn reserve(&mut self, value: &str) -> Result<(), Failure> {
+        self.set("refreservation", value)
+    }
+
+    /// An empty value makes the zvol inherit the property.
+    fn set(&mut self, property: &str, value: &str) -> Result<(), Failure> {
         self.act(DatasetAct::Set {
             dataset: self.volume.dataset(),
             guid: self.dataset.guid,
-            property: "refreservation".into(),
+            property: property.into(),
             value: value.into(),
         })
     }
@@ -300,13 +336,14 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
                 "its ext4 has errors that e2fsck -p has not repaired: on {host}, run e2fsck -f /dev/zvol/{dataset}, and waiting pods \
                  start by themselves; or restore a backup; {snapshot} has the state before the check, and the agent's log its output"
             ),
-            Verdict::Unfinished if seen.is_used => format!(
-                "the check of its ext4 was interrupted, and goes on when nothing uses {dataset} any more: see zvolt holders on {host}"
-            ),
             Verdict::Unfinished => format!(
-                "the check of its ext4 lacked space or was interrupted, and cannot be undone because {dataset} has a newer snapshot or \
-                 has grown: on {host}, see that pool {pool} has room, and run zfs rollback -r {snapshot}, which destroys the newer \
-                 snapshots"
+                "the check of its ext4 was interrupted, and goes on when nothing uses {dataset} any more: see zvolt holders on {host}; if you \
+                 repair it yourself, destroy {snapshot} first"
+            ),
+            Verdict::AwaitsRoomToUndo => format!(
+                "the check of its ext4 lacked space or was interrupted, and undoing it needs room, because {dataset} has a newer snapshot \
+                 or has grown: free space in pool {pool} on {host} (zfs list -r -o space,quota {pool}), and it goes on by itself; if you \
+                 repair it yourself, destroy {snapshot} first"
             ),
         }
     }

@@ -2,6 +2,7 @@
 
 use super::CHECKED;
 use crate::agent::host::snapshots::{SnapshotAct, Snapshots as _};
+use crate::agent::host::zfs::Datasets as _;
 use crate::agent::tests::sim::SimHost;
 use crate::agent::tests::sim::agent::SimAgent;
 use crate::agent::tests::sim::zfs::snapshot;
@@ -114,16 +115,27 @@ fn a_snapshot_waits_for_a_check_also_after_a_restart() {
 }
 
 #[test]
-fn an_interrupted_check_that_cannot_be_undone_admits_no_node() {
-    let agent = interrupted();
-    let hourly = SnapshotAct::Take {
-        names: vec![format!("{ZVOL}@hourly")],
-        properties: Vec::new(),
-    };
-    agent.host.act_on_snapshots(&hourly).unwrap();
-    agent.reconcile::<Volume>("v");
-    let stored = agent.store.volumes.find("v").unwrap();
-    assert!(!stored.is_published(&names::host_nqn("node1")));
-    let message = &stored.condition(CHECKED).unwrap().message;
-    assert!(message.contains("zfs rollback"), "{message}");
+fn crash_an_interrupted_check_goes_on_although_another_tool_has_taken_a_snapshot() {
+    for acts in 0.. {
+        let mut agent = interrupted();
+        let hourly = SnapshotAct::Take {
+            names: vec![format!("{ZVOL}@hourly")],
+            properties: Vec::new(),
+        };
+        agent.host.act_on_snapshots(&hourly).unwrap();
+        agent.kill_after(acts);
+        agent.reconcile::<Volume>("v");
+        let was_killed = agent.is_dead();
+        agent.stop_killing();
+        agent.restart();
+        agent.reconcile::<Volume>("v");
+        let stored = agent.store.volumes.find("v").unwrap();
+        assert!(stored.is_published(&names::host_nqn("node1")), "{acts}");
+        assert_eq!(snapshots(&agent), 2);
+        let zvol = agent.host.dataset(ZVOL).unwrap().unwrap();
+        assert_eq!(zvol.own.get("snapdev"), None, "{acts}");
+        if !was_killed {
+            break;
+        }
+    }
 }

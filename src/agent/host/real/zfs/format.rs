@@ -119,6 +119,10 @@ impl Filesystems for KernelHost {
         Ok(block::is_held(&self.zvols.device_of(dataset)?)?)
     }
 
+    fn copy_back(&self, snapshot: &str, deadline: Instant) -> Result<(), Failure> {
+        super::copy_back::copy_back(&self.zvols, snapshot, deadline)
+    }
+
     fn repair_ext4(&self, dataset: &str) -> Result<Repair, Failure> {
         // While the zvol is open, no other can take the name of its device.
         let zvol = self.zvols.find(dataset)?;

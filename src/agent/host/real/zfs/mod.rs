@@ -3,6 +3,7 @@
 pub(crate) mod bases;
 pub(crate) mod bookmarks;
 mod changed_blocks;
+mod copy_back;
 mod create;
 pub(crate) mod ended_admissions;
 pub(crate) mod failed_replays;

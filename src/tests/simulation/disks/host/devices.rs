@@ -44,6 +44,11 @@ impl Filesystems for SimHost {
         self.zfs.disks.open_device(dataset).map(|_| false)
     }
 
+    /// The simulated e2fsck writes nothing, so there is nothing to undo.
+    fn copy_back(&self, _: &str, _: Instant) -> Result<(), Failure> {
+        Ok(())
+    }
+
     fn repair_ext4(&self, dataset: &str) -> Result<Repair, Failure> {
         self.zfs.read_superblock(dataset).map(|_| Repair::Replayed)
     }
