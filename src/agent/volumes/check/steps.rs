@@ -337,13 +337,13 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
                  start by themselves; or restore a backup; {snapshot} has the state before the check, and the agent's log its output"
             ),
             Verdict::Unfinished => format!(
-                "the check of its ext4 was interrupted, and goes on when nothing uses {dataset} any more: see zvolt holders on {host}; if you \
-                 repair it yourself, destroy {snapshot} first"
+                "the check of its ext4 was interrupted, and goes on when nothing uses {dataset} any more: see zvolt holders on {host}; that \
+                 undoes any repair by hand"
             ),
             Verdict::AwaitsRoomToUndo => format!(
                 "the check of its ext4 lacked space or was interrupted, and undoing it needs room, because {dataset} has a newer snapshot \
-                 or has grown: free space in pool {pool} on {host} (zfs list -r -o space,quota {pool}), and it goes on by itself; if you \
-                 repair it yourself, destroy {snapshot} first"
+                 or has grown: free space in pool {pool} on {host} (zfs list -r -o space,quota {pool}), and it goes on by itself; that \
+                 undoes any repair by hand"
             ),
         }
     }
