@@ -63,9 +63,16 @@ fn has_volmode_dev(host: &KernelHost, dataset: &str) -> bool {
 
 /// A zvol that is hidden, locked or not created yet needs none. Nor does one that cannot be read, because it cannot be exported either.
 fn needs_device(host: &KernelHost, zvol: &str) -> bool {
-    host.zfs.properties(zvol).is_ok_and(|all| {
-        all.get(VOLMODE).is_none_or(|mode| mode != "none") && zfs::locked_by(&all).is_none()
-    })
+    match host.zfs.properties(zvol) {
+        Ok(all) => {
+            all.get(VOLMODE).is_none_or(|mode| mode != "none") && zfs::locked_by(&all).is_none()
+        }
+        Err(zfs::Error::NotFound { .. }) => false,
+        Err(error) => {
+            tracing::warn!(%error, zvol, "a zvol that may have lost its device could not be read");
+            false
+        }
+    }
 }
 
 /// ZFS creates the missing devices below a dataset whenever its `volmode` is written, even with the value that it has.
